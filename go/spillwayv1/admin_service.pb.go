@@ -10744,7 +10744,7 @@ var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\"spillway/v1/customer_sources.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x17spillway/v1/plans.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x18spillway/v1/source.proto\x1a\x17spillway/v1/syncs.proto\x1a\x17spillway/v1/token.proto\x1a\x17spillway/v1/usage.proto\x1a\x1cspillway/v1/violations.proto\x1a\"spillway/v1/warehouse_tables.proto\x1a\x1aspillway/v1/warnings.proto\"\x97\x01\n" +
+	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\"spillway/v1/customer_sources.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x17spillway/v1/plans.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x18spillway/v1/source.proto\x1a\x17spillway/v1/syncs.proto\x1a\x17spillway/v1/token.proto\x1a\x17spillway/v1/usage.proto\x1a\x1cspillway/v1/violations.proto\x1a\"spillway/v1/warehouse_tables.proto\x1a\x1aspillway/v1/warnings.proto\"\x97\x01\n" +
 	"\vDestination\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
@@ -11666,7 +11666,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\xc4;\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\x96<\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -11739,6 +11739,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vGetErasures\x12\x1f.spillway.v1.GetErasuresRequest\x1a .spillway.v1.GetErasuresResponse\x12S\n" +
 	"\fListErasures\x12 .spillway.v1.ListErasuresRequest\x1a!.spillway.v1.ListErasuresResponse\x12_\n" +
 	"\x10LiftSuppressions\x12$.spillway.v1.LiftSuppressionsRequest\x1a%.spillway.v1.LiftSuppressionsResponse\x12P\n" +
+	"\vRecordScrub\x12\x1f.spillway.v1.RecordScrubRequest\x1a .spillway.v1.RecordScrubResponse\x12P\n" +
 	"\vCreateRoute\x12\x1f.spillway.v1.CreateRouteRequest\x1a .spillway.v1.CreateRouteResponse\x12P\n" +
 	"\vUpdateRoute\x12\x1f.spillway.v1.UpdateRouteRequest\x1a .spillway.v1.UpdateRouteResponse\x12G\n" +
 	"\bGetRoute\x12\x1c.spillway.v1.GetRouteRequest\x1a\x1d.spillway.v1.GetRouteResponse\x12M\n" +
@@ -11973,64 +11974,66 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(*GetErasuresRequest)(nil),            // 191: spillway.v1.GetErasuresRequest
 	(*ListErasuresRequest)(nil),           // 192: spillway.v1.ListErasuresRequest
 	(*LiftSuppressionsRequest)(nil),       // 193: spillway.v1.LiftSuppressionsRequest
-	(*RotateSigningSecretRequest)(nil),    // 194: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 195: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 196: spillway.v1.CreatePortalLinkRequest
-	(*AddSourcesRequest)(nil),             // 197: spillway.v1.AddSourcesRequest
-	(*ListSourcesRequest)(nil),            // 198: spillway.v1.ListSourcesRequest
-	(*RemoveSourceRequest)(nil),           // 199: spillway.v1.RemoveSourceRequest
-	(*ListWriteKeysRequest)(nil),          // 200: spillway.v1.ListWriteKeysRequest
-	(*CreateWriteKeyRequest)(nil),         // 201: spillway.v1.CreateWriteKeyRequest
-	(*ImportWriteKeyRequest)(nil),         // 202: spillway.v1.ImportWriteKeyRequest
-	(*UpdateWriteKeyRequest)(nil),         // 203: spillway.v1.UpdateWriteKeyRequest
-	(*RevokeWriteKeyRequest)(nil),         // 204: spillway.v1.RevokeWriteKeyRequest
-	(*ListTokensRequest)(nil),             // 205: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 206: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 207: spillway.v1.GetCallerRequest
-	(*SetPlanResponse)(nil),               // 208: spillway.v1.SetPlanResponse
-	(*GetPlanResponse)(nil),               // 209: spillway.v1.GetPlanResponse
-	(*DeletePlanResponse)(nil),            // 210: spillway.v1.DeletePlanResponse
-	(*ListPlansResponse)(nil),             // 211: spillway.v1.ListPlansResponse
-	(*SearchTenantsResponse)(nil),         // 212: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 213: spillway.v1.ListEventNamesResponse
-	(*ListLiveEventsResponse)(nil),        // 214: spillway.v1.ListLiveEventsResponse
-	(*ListSettingWarningsResponse)(nil),   // 215: spillway.v1.ListSettingWarningsResponse
-	(*RecordAttemptsResponse)(nil),        // 216: spillway.v1.RecordAttemptsResponse
-	(*RecordSyncResponse)(nil),            // 217: spillway.v1.RecordSyncResponse
-	(*ListLastSyncsResponse)(nil),         // 218: spillway.v1.ListLastSyncsResponse
-	(*RecordTablesResponse)(nil),          // 219: spillway.v1.RecordTablesResponse
-	(*ListWarehouseTablesResponse)(nil),   // 220: spillway.v1.ListWarehouseTablesResponse
-	(*ForgetTablesResponse)(nil),          // 221: spillway.v1.ForgetTablesResponse
-	(*SwapLoginStateResponse)(nil),        // 222: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 223: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 224: spillway.v1.FinishLoginResponse
-	(*ExchangeLoginCodesResponse)(nil),    // 225: spillway.v1.ExchangeLoginCodesResponse
-	(*ListAttemptsResponse)(nil),          // 226: spillway.v1.ListAttemptsResponse
-	(*ListViolationsResponse)(nil),        // 227: spillway.v1.ListViolationsResponse
-	(*ListDeliveriesResponse)(nil),        // 228: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 229: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 230: spillway.v1.GetHistoryResponse
-	(*GetUsageResponse)(nil),              // 231: spillway.v1.GetUsageResponse
-	(*ReplayMessagesResponse)(nil),        // 232: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 233: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 234: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 235: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 236: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 237: spillway.v1.LiftSuppressionsResponse
-	(*RotateSigningSecretResponse)(nil),   // 238: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 239: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 240: spillway.v1.CreatePortalLinkResponse
-	(*AddSourcesResponse)(nil),            // 241: spillway.v1.AddSourcesResponse
-	(*ListSourcesResponse)(nil),           // 242: spillway.v1.ListSourcesResponse
-	(*RemoveSourceResponse)(nil),          // 243: spillway.v1.RemoveSourceResponse
-	(*ListWriteKeysResponse)(nil),         // 244: spillway.v1.ListWriteKeysResponse
-	(*CreateWriteKeyResponse)(nil),        // 245: spillway.v1.CreateWriteKeyResponse
-	(*ImportWriteKeyResponse)(nil),        // 246: spillway.v1.ImportWriteKeyResponse
-	(*UpdateWriteKeyResponse)(nil),        // 247: spillway.v1.UpdateWriteKeyResponse
-	(*RevokeWriteKeyResponse)(nil),        // 248: spillway.v1.RevokeWriteKeyResponse
-	(*ListTokensResponse)(nil),            // 249: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 250: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 251: spillway.v1.GetCallerResponse
+	(*RecordScrubRequest)(nil),            // 194: spillway.v1.RecordScrubRequest
+	(*RotateSigningSecretRequest)(nil),    // 195: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 196: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 197: spillway.v1.CreatePortalLinkRequest
+	(*AddSourcesRequest)(nil),             // 198: spillway.v1.AddSourcesRequest
+	(*ListSourcesRequest)(nil),            // 199: spillway.v1.ListSourcesRequest
+	(*RemoveSourceRequest)(nil),           // 200: spillway.v1.RemoveSourceRequest
+	(*ListWriteKeysRequest)(nil),          // 201: spillway.v1.ListWriteKeysRequest
+	(*CreateWriteKeyRequest)(nil),         // 202: spillway.v1.CreateWriteKeyRequest
+	(*ImportWriteKeyRequest)(nil),         // 203: spillway.v1.ImportWriteKeyRequest
+	(*UpdateWriteKeyRequest)(nil),         // 204: spillway.v1.UpdateWriteKeyRequest
+	(*RevokeWriteKeyRequest)(nil),         // 205: spillway.v1.RevokeWriteKeyRequest
+	(*ListTokensRequest)(nil),             // 206: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 207: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 208: spillway.v1.GetCallerRequest
+	(*SetPlanResponse)(nil),               // 209: spillway.v1.SetPlanResponse
+	(*GetPlanResponse)(nil),               // 210: spillway.v1.GetPlanResponse
+	(*DeletePlanResponse)(nil),            // 211: spillway.v1.DeletePlanResponse
+	(*ListPlansResponse)(nil),             // 212: spillway.v1.ListPlansResponse
+	(*SearchTenantsResponse)(nil),         // 213: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 214: spillway.v1.ListEventNamesResponse
+	(*ListLiveEventsResponse)(nil),        // 215: spillway.v1.ListLiveEventsResponse
+	(*ListSettingWarningsResponse)(nil),   // 216: spillway.v1.ListSettingWarningsResponse
+	(*RecordAttemptsResponse)(nil),        // 217: spillway.v1.RecordAttemptsResponse
+	(*RecordSyncResponse)(nil),            // 218: spillway.v1.RecordSyncResponse
+	(*ListLastSyncsResponse)(nil),         // 219: spillway.v1.ListLastSyncsResponse
+	(*RecordTablesResponse)(nil),          // 220: spillway.v1.RecordTablesResponse
+	(*ListWarehouseTablesResponse)(nil),   // 221: spillway.v1.ListWarehouseTablesResponse
+	(*ForgetTablesResponse)(nil),          // 222: spillway.v1.ForgetTablesResponse
+	(*SwapLoginStateResponse)(nil),        // 223: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 224: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 225: spillway.v1.FinishLoginResponse
+	(*ExchangeLoginCodesResponse)(nil),    // 226: spillway.v1.ExchangeLoginCodesResponse
+	(*ListAttemptsResponse)(nil),          // 227: spillway.v1.ListAttemptsResponse
+	(*ListViolationsResponse)(nil),        // 228: spillway.v1.ListViolationsResponse
+	(*ListDeliveriesResponse)(nil),        // 229: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 230: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 231: spillway.v1.GetHistoryResponse
+	(*GetUsageResponse)(nil),              // 232: spillway.v1.GetUsageResponse
+	(*ReplayMessagesResponse)(nil),        // 233: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 234: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 235: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 236: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 237: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 238: spillway.v1.LiftSuppressionsResponse
+	(*RecordScrubResponse)(nil),           // 239: spillway.v1.RecordScrubResponse
+	(*RotateSigningSecretResponse)(nil),   // 240: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 241: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 242: spillway.v1.CreatePortalLinkResponse
+	(*AddSourcesResponse)(nil),            // 243: spillway.v1.AddSourcesResponse
+	(*ListSourcesResponse)(nil),           // 244: spillway.v1.ListSourcesResponse
+	(*RemoveSourceResponse)(nil),          // 245: spillway.v1.RemoveSourceResponse
+	(*ListWriteKeysResponse)(nil),         // 246: spillway.v1.ListWriteKeysResponse
+	(*CreateWriteKeyResponse)(nil),        // 247: spillway.v1.CreateWriteKeyResponse
+	(*ImportWriteKeyResponse)(nil),        // 248: spillway.v1.ImportWriteKeyResponse
+	(*UpdateWriteKeyResponse)(nil),        // 249: spillway.v1.UpdateWriteKeyResponse
+	(*RevokeWriteKeyResponse)(nil),        // 250: spillway.v1.RevokeWriteKeyResponse
+	(*ListTokensResponse)(nil),            // 251: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 252: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 253: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
@@ -12264,115 +12267,117 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	191, // 228: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
 	192, // 229: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
 	193, // 230: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	115, // 231: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	117, // 232: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	123, // 233: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	125, // 234: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	127, // 235: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	129, // 236: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	119, // 237: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	194, // 238: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	195, // 239: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	196, // 240: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	197, // 241: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
-	198, // 242: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
-	199, // 243: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
-	200, // 244: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
-	201, // 245: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
-	202, // 246: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
-	203, // 247: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
-	204, // 248: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
-	205, // 249: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	206, // 250: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	207, // 251: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 252: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 253: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 254: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 255: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 256: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 257: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	35,  // 258: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	32,  // 259: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
-	208, // 260: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
-	209, // 261: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
-	210, // 262: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
-	211, // 263: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
-	39,  // 264: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	43,  // 265: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	46,  // 266: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	50,  // 267: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	52,  // 268: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	54,  // 269: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	57,  // 270: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	60,  // 271: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	62,  // 272: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	64,  // 273: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	67,  // 274: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	69,  // 275: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	73,  // 276: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
-	77,  // 277: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	79,  // 278: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	81,  // 279: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	83,  // 280: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	85,  // 281: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	87,  // 282: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	90,  // 283: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	95,  // 284: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	92,  // 285: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	212, // 286: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	213, // 287: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	214, // 288: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
-	215, // 289: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
-	101, // 290: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	103, // 291: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	107, // 292: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	110, // 293: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	112, // 294: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	216, // 295: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	217, // 296: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
-	218, // 297: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
-	219, // 298: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
-	220, // 299: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
-	221, // 300: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
-	222, // 301: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	223, // 302: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	224, // 303: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	225, // 304: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
-	226, // 305: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	227, // 306: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
-	228, // 307: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	229, // 308: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	230, // 309: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	231, // 310: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
-	232, // 311: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	233, // 312: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	234, // 313: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	235, // 314: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	236, // 315: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	237, // 316: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	116, // 317: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	118, // 318: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	124, // 319: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	126, // 320: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	128, // 321: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	130, // 322: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	121, // 323: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	238, // 324: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	239, // 325: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	240, // 326: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	241, // 327: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
-	242, // 328: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
-	243, // 329: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
-	244, // 330: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
-	245, // 331: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
-	246, // 332: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
-	247, // 333: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
-	248, // 334: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
-	249, // 335: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	250, // 336: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	251, // 337: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	252, // [252:338] is the sub-list for method output_type
-	166, // [166:252] is the sub-list for method input_type
+	194, // 231: spillway.v1.AdminService.RecordScrub:input_type -> spillway.v1.RecordScrubRequest
+	115, // 232: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	117, // 233: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	123, // 234: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	125, // 235: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	127, // 236: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	129, // 237: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	119, // 238: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	195, // 239: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	196, // 240: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	197, // 241: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	198, // 242: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
+	199, // 243: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
+	200, // 244: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
+	201, // 245: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
+	202, // 246: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
+	203, // 247: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
+	204, // 248: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
+	205, // 249: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
+	206, // 250: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	207, // 251: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	208, // 252: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 253: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 254: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 255: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 256: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 257: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 258: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	35,  // 259: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	32,  // 260: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
+	209, // 261: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
+	210, // 262: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
+	211, // 263: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
+	212, // 264: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
+	39,  // 265: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	43,  // 266: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	46,  // 267: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	50,  // 268: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	52,  // 269: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	54,  // 270: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	57,  // 271: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	60,  // 272: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	62,  // 273: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	64,  // 274: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	67,  // 275: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	69,  // 276: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	73,  // 277: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
+	77,  // 278: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	79,  // 279: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	81,  // 280: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	83,  // 281: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	85,  // 282: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	87,  // 283: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	90,  // 284: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	95,  // 285: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	92,  // 286: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	213, // 287: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	214, // 288: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	215, // 289: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
+	216, // 290: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	101, // 291: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	103, // 292: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	107, // 293: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	110, // 294: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	112, // 295: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	217, // 296: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	218, // 297: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
+	219, // 298: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
+	220, // 299: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
+	221, // 300: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
+	222, // 301: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
+	223, // 302: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	224, // 303: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	225, // 304: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	226, // 305: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
+	227, // 306: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	228, // 307: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
+	229, // 308: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	230, // 309: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	231, // 310: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	232, // 311: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
+	233, // 312: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	234, // 313: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	235, // 314: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	236, // 315: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	237, // 316: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	238, // 317: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	239, // 318: spillway.v1.AdminService.RecordScrub:output_type -> spillway.v1.RecordScrubResponse
+	116, // 319: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	118, // 320: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	124, // 321: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	126, // 322: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	128, // 323: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	130, // 324: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	121, // 325: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	240, // 326: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	241, // 327: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	242, // 328: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	243, // 329: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
+	244, // 330: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
+	245, // 331: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
+	246, // 332: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
+	247, // 333: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
+	248, // 334: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
+	249, // 335: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
+	250, // 336: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
+	251, // 337: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	252, // 338: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	253, // 339: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	253, // [253:340] is the sub-list for method output_type
+	166, // [166:253] is the sub-list for method input_type
 	166, // [166:166] is the sub-list for extension type_name
 	166, // [166:166] is the sub-list for extension extendee
 	0,   // [0:166] is the sub-list for field type_name
@@ -12383,6 +12388,7 @@ func file_spillway_v1_admin_service_proto_init() {
 	if File_spillway_v1_admin_service_proto != nil {
 		return
 	}
+	file_spillway_v1_archives_proto_init()
 	file_spillway_v1_cluster_service_proto_init()
 	file_spillway_v1_counts_proto_init()
 	file_spillway_v1_customer_sources_proto_init()

@@ -84,6 +84,7 @@ const (
 	AdminService_GetErasures_FullMethodName           = "/spillway.v1.AdminService/GetErasures"
 	AdminService_ListErasures_FullMethodName          = "/spillway.v1.AdminService/ListErasures"
 	AdminService_LiftSuppressions_FullMethodName      = "/spillway.v1.AdminService/LiftSuppressions"
+	AdminService_RecordScrub_FullMethodName           = "/spillway.v1.AdminService/RecordScrub"
 	AdminService_CreateRoute_FullMethodName           = "/spillway.v1.AdminService/CreateRoute"
 	AdminService_UpdateRoute_FullMethodName           = "/spillway.v1.AdminService/UpdateRoute"
 	AdminService_GetRoute_FullMethodName              = "/spillway.v1.AdminService/GetRoute"
@@ -326,6 +327,9 @@ type AdminServiceClient interface {
 	ListErasures(ctx context.Context, in *ListErasuresRequest, opts ...grpc.CallOption) (*ListErasuresResponse, error)
 	// Stops dropping the new messages of suppressed users, or of a suppressed tenant.
 	LiftSuppressions(ctx context.Context, in *LiftSuppressionsRequest, opts ...grpc.CallOption) (*LiftSuppressionsResponse, error)
+	// Takes, extends or returns the lease that lets one program scrub an archive, and stores which
+	// erasures the archive has applied. Since 0.9.0.
+	RecordScrub(ctx context.Context, in *RecordScrubRequest, opts ...grpc.CallOption) (*RecordScrubResponse, error)
 	// Creates a route. Returns ALREADY_EXISTS if its source has one, or INVALID_ARGUMENT if a filter
 	// does not parse, a target is unknown or routes would form a cycle.
 	CreateRoute(ctx context.Context, in *CreateRouteRequest, opts ...grpc.CallOption) (*CreateRouteResponse, error)
@@ -1059,6 +1063,16 @@ func (c *adminServiceClient) LiftSuppressions(ctx context.Context, in *LiftSuppr
 	return out, nil
 }
 
+func (c *adminServiceClient) RecordScrub(ctx context.Context, in *RecordScrubRequest, opts ...grpc.CallOption) (*RecordScrubResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RecordScrubResponse)
+	err := c.cc.Invoke(ctx, AdminService_RecordScrub_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *adminServiceClient) CreateRoute(ctx context.Context, in *CreateRouteRequest, opts ...grpc.CallOption) (*CreateRouteResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateRouteResponse)
@@ -1488,6 +1502,9 @@ type AdminServiceServer interface {
 	ListErasures(context.Context, *ListErasuresRequest) (*ListErasuresResponse, error)
 	// Stops dropping the new messages of suppressed users, or of a suppressed tenant.
 	LiftSuppressions(context.Context, *LiftSuppressionsRequest) (*LiftSuppressionsResponse, error)
+	// Takes, extends or returns the lease that lets one program scrub an archive, and stores which
+	// erasures the archive has applied. Since 0.9.0.
+	RecordScrub(context.Context, *RecordScrubRequest) (*RecordScrubResponse, error)
 	// Creates a route. Returns ALREADY_EXISTS if its source has one, or INVALID_ARGUMENT if a filter
 	// does not parse, a target is unknown or routes would form a cycle.
 	CreateRoute(context.Context, *CreateRouteRequest) (*CreateRouteResponse, error)
@@ -1756,6 +1773,9 @@ func (UnimplementedAdminServiceServer) ListErasures(context.Context, *ListErasur
 }
 func (UnimplementedAdminServiceServer) LiftSuppressions(context.Context, *LiftSuppressionsRequest) (*LiftSuppressionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method LiftSuppressions not implemented")
+}
+func (UnimplementedAdminServiceServer) RecordScrub(context.Context, *RecordScrubRequest) (*RecordScrubResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RecordScrub not implemented")
 }
 func (UnimplementedAdminServiceServer) CreateRoute(context.Context, *CreateRouteRequest) (*CreateRouteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateRoute not implemented")
@@ -3004,6 +3024,24 @@ func _AdminService_LiftSuppressions_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _AdminService_RecordScrub_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RecordScrubRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).RecordScrub(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_RecordScrub_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).RecordScrub(ctx, req.(*RecordScrubRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _AdminService_CreateRoute_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(CreateRouteRequest)
 	if err := dec(in); err != nil {
@@ -3644,6 +3682,10 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "LiftSuppressions",
 			Handler:    _AdminService_LiftSuppressions_Handler,
+		},
+		{
+			MethodName: "RecordScrub",
+			Handler:    _AdminService_RecordScrub_Handler,
 		},
 		{
 			MethodName: "CreateRoute",

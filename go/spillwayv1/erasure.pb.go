@@ -36,8 +36,8 @@ const (
 	// may still be delivered, and new messages may be dropped.
 	ErasureState_ERASURE_STATE_ERASING ErasureState = 1
 	// Nothing that was accepted before the request can be read or delivered, and every lease on it
-	// has run out. The bytes leave the disks within the nodes' `erase_within_seconds`. Warehouses
-	// follow later; see `Erasure.warehouses`.
+	// has run out. The bytes leave the disks within the nodes' `erase_within_seconds`. Archives and
+	// warehouses follow later; see `Erasure.finished`.
 	ErasureState_ERASURE_STATE_ERASED ErasureState = 2
 )
 
@@ -122,7 +122,16 @@ type Erasure struct {
 	Warehouses []*WarehouseRemains `protobuf:"bytes,14,rep,name=warehouses,proto3" json:"warehouses,omitempty"`
 	// Is higher for a later request about the same tenant. Lifting a suppression counts as a request.
 	// Since 0.8.0.
-	Number        uint64 `protobuf:"varint,15,opt,name=number,proto3" json:"number,omitempty"`
+	Number uint64 `protobuf:"varint,15,opt,name=number,proto3" json:"number,omitempty"`
+	// The tenant, which is one of the sources if the call covers a customer. Since 0.9.0.
+	Tenant string `protobuf:"bytes,16,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The archives that may still have events which this erasure covers, also once it is ERASED. An
+	// entry goes when a scrub has removed them. It loses its texts like one of `warehouses`. Since
+	// 0.9.0.
+	Archives []*ArchiveRemains `protobuf:"bytes,17,rep,name=archives,proto3" json:"archives,omitempty"`
+	// Whether it is ERASED, and no archive or warehouse has yet to follow. The tables that are LEFT to
+	// an erased tenant do not count. Confirm a deletion request when this is true. Since 0.9.0.
+	Finished      bool `protobuf:"varint,18,opt,name=finished,proto3" json:"finished,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -262,7 +271,29 @@ func (x *Erasure) GetNumber() uint64 {
 	return 0
 }
 
-// Request of Erase. Set either `keys` or `whole_tenant`.
+func (x *Erasure) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *Erasure) GetArchives() []*ArchiveRemains {
+	if x != nil {
+		return x.Archives
+	}
+	return nil
+}
+
+func (x *Erasure) GetFinished() bool {
+	if x != nil {
+		return x.Finished
+	}
+	return false
+}
+
+// Request of Erase. Set either `keys` or `whole_tenant`. If `tenant` is a customer with other
+// sources, also set either `by_customer` or `one_source`.
 type EraseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The tenant's name.
@@ -277,7 +308,12 @@ type EraseRequest struct {
 	// earlier suppression stays.
 	Suppress bool `protobuf:"varint,4,opt,name=suppress,proto3" json:"suppress,omitempty"`
 	// Dry run: returns the count without changing anything.
-	ValidateOnly  bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// Covers all the sources of the customer `tenant`, including removed ones. The number of keys
+	// times that of sources may be up to 4000. Needs feature level 9. Since 0.9.0.
+	ByCustomer bool `protobuf:"varint,6,opt,name=by_customer,json=byCustomer,proto3" json:"by_customer,omitempty"`
+	// Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0.
+	OneSource     bool `protobuf:"varint,7,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -347,10 +383,24 @@ func (x *EraseRequest) GetValidateOnly() bool {
 	return false
 }
 
+func (x *EraseRequest) GetByCustomer() bool {
+	if x != nil {
+		return x.ByCustomer
+	}
+	return false
+}
+
+func (x *EraseRequest) GetOneSource() bool {
+	if x != nil {
+		return x.OneSource
+	}
+	return false
+}
+
 // Response of Erase.
 type EraseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each key, or one for the tenant.
+	// For each covered source in turn: one for each key, or one for the tenant.
 	Erasures      []*Erasure `protobuf:"bytes,1,rep,name=erasures,proto3" json:"erasures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -393,7 +443,8 @@ func (x *EraseResponse) GetErasures() []*Erasure {
 	return nil
 }
 
-// Request of GetErasures. Set either `keys` or `whole_tenant`.
+// Request of GetErasures. Set either `keys` or `whole_tenant`. Without `by_customer` and
+// `one_source`, it covers those of the customer's sources that the caller may read.
 type GetErasuresRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The tenant's name.
@@ -401,7 +452,12 @@ type GetErasuresRequest struct {
 	// The keys of up to 1000 users.
 	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Asks for the erasure of the whole tenant.
-	WholeTenant   bool `protobuf:"varint,3,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	WholeTenant bool `protobuf:"varint,3,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	// Covers all the sources of the customer `tenant`, including removed ones. The number of keys
+	// times that of sources may be up to 4000. Since 0.9.0.
+	ByCustomer bool `protobuf:"varint,4,opt,name=by_customer,json=byCustomer,proto3" json:"by_customer,omitempty"`
+	// Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0.
+	OneSource     bool `protobuf:"varint,5,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -457,10 +513,24 @@ func (x *GetErasuresRequest) GetWholeTenant() bool {
 	return false
 }
 
+func (x *GetErasuresRequest) GetByCustomer() bool {
+	if x != nil {
+		return x.ByCustomer
+	}
+	return false
+}
+
+func (x *GetErasuresRequest) GetOneSource() bool {
+	if x != nil {
+		return x.OneSource
+	}
+	return false
+}
+
 // Response of GetErasures.
 type GetErasuresResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One for each key, or one for the tenant.
+	// For each covered source in turn: one for each key, or one for the tenant.
 	Erasures      []*Erasure `protobuf:"bytes,1,rep,name=erasures,proto3" json:"erasures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -503,7 +573,8 @@ func (x *GetErasuresResponse) GetErasures() []*Erasure {
 	return nil
 }
 
-// Request of LiftSuppressions. Set either `keys` or `whole_tenant`.
+// Request of LiftSuppressions. Set either `keys` or `whole_tenant`. If `tenant` is a customer with
+// other sources, also set either `by_customer` or `one_source`.
 type LiftSuppressionsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The tenant's name.
@@ -511,7 +582,12 @@ type LiftSuppressionsRequest struct {
 	// The keys of up to 1000 users.
 	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Lifts the suppression of the whole tenant, but not those of its users.
-	WholeTenant   bool `protobuf:"varint,3,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	WholeTenant bool `protobuf:"varint,3,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
+	// Covers all the sources of the customer `tenant`, including removed ones. The number of keys
+	// times that of sources may be up to 4000. Needs feature level 9. Since 0.9.0.
+	ByCustomer bool `protobuf:"varint,4,opt,name=by_customer,json=byCustomer,proto3" json:"by_customer,omitempty"`
+	// Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0.
+	OneSource     bool `protobuf:"varint,5,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -567,11 +643,24 @@ func (x *LiftSuppressionsRequest) GetWholeTenant() bool {
 	return false
 }
 
+func (x *LiftSuppressionsRequest) GetByCustomer() bool {
+	if x != nil {
+		return x.ByCustomer
+	}
+	return false
+}
+
+func (x *LiftSuppressionsRequest) GetOneSource() bool {
+	if x != nil {
+		return x.OneSource
+	}
+	return false
+}
+
 // Response of LiftSuppressions.
 type LiftSuppressionsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One entry per key, or one for the tenant. An entry stays `suppressed` until every shard has
-	// applied the change.
+	// As in EraseResponse. An entry stays `suppressed` until every shard has applied the change.
 	Erasures      []*Erasure `protobuf:"bytes,1,rep,name=erasures,proto3" json:"erasures,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -817,7 +906,7 @@ var File_spillway_v1_erasure_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\n" +
-	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\"spillway/v1/warehouse_tables.proto\"\xc4\x04\n" +
+	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a\"spillway/v1/warehouse_tables.proto\"\xb1\x05\n" +
 	"\aErasure\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.spillway.v1.ErasureStateR\x05state\x12\x1e\n" +
@@ -842,25 +931,40 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\n" +
 	"warehouses\x18\x0e \x03(\v2\x1d.spillway.v1.WarehouseRemainsR\n" +
 	"warehouses\x12\x16\n" +
-	"\x06number\x18\x0f \x01(\x04R\x06number\"\x9e\x01\n" +
+	"\x06number\x18\x0f \x01(\x04R\x06number\x12\x16\n" +
+	"\x06tenant\x18\x10 \x01(\tR\x06tenant\x127\n" +
+	"\barchives\x18\x11 \x03(\v2\x1b.spillway.v1.ArchiveRemainsR\barchives\x12\x1a\n" +
+	"\bfinished\x18\x12 \x01(\bR\bfinished\"\xde\x01\n" +
 	"\fEraseRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +
 	"\fwhole_tenant\x18\x03 \x01(\bR\vwholeTenant\x12\x1a\n" +
 	"\bsuppress\x18\x04 \x01(\bR\bsuppress\x12#\n" +
-	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\"A\n" +
+	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12\x1f\n" +
+	"\vby_customer\x18\x06 \x01(\bR\n" +
+	"byCustomer\x12\x1d\n" +
+	"\n" +
+	"one_source\x18\a \x01(\bR\toneSource\"A\n" +
 	"\rEraseResponse\x120\n" +
-	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"c\n" +
+	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"\xa3\x01\n" +
 	"\x12GetErasuresRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +
-	"\fwhole_tenant\x18\x03 \x01(\bR\vwholeTenant\"G\n" +
+	"\fwhole_tenant\x18\x03 \x01(\bR\vwholeTenant\x12\x1f\n" +
+	"\vby_customer\x18\x04 \x01(\bR\n" +
+	"byCustomer\x12\x1d\n" +
+	"\n" +
+	"one_source\x18\x05 \x01(\bR\toneSource\"G\n" +
 	"\x13GetErasuresResponse\x120\n" +
-	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"h\n" +
+	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"\xa8\x01\n" +
 	"\x17LiftSuppressionsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +
-	"\fwhole_tenant\x18\x03 \x01(\bR\vwholeTenant\"L\n" +
+	"\fwhole_tenant\x18\x03 \x01(\bR\vwholeTenant\x12\x1f\n" +
+	"\vby_customer\x18\x04 \x01(\bR\n" +
+	"byCustomer\x12\x1d\n" +
+	"\n" +
+	"one_source\x18\x05 \x01(\bR\toneSource\"L\n" +
 	"\x18LiftSuppressionsResponse\x120\n" +
 	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"-\n" +
 	"\x13ListErasuresRequest\x12\x16\n" +
@@ -909,23 +1013,25 @@ var file_spillway_v1_erasure_proto_goTypes = []any{
 	(*ListedErasure)(nil),            // 10: spillway.v1.ListedErasure
 	(*timestamppb.Timestamp)(nil),    // 11: google.protobuf.Timestamp
 	(*WarehouseRemains)(nil),         // 12: spillway.v1.WarehouseRemains
+	(*ArchiveRemains)(nil),           // 13: spillway.v1.ArchiveRemains
 }
 var file_spillway_v1_erasure_proto_depIdxs = []int32{
 	0,  // 0: spillway.v1.Erasure.state:type_name -> spillway.v1.ErasureState
 	11, // 1: spillway.v1.Erasure.request_time:type_name -> google.protobuf.Timestamp
 	11, // 2: spillway.v1.Erasure.erase_time:type_name -> google.protobuf.Timestamp
 	12, // 3: spillway.v1.Erasure.warehouses:type_name -> spillway.v1.WarehouseRemains
-	1,  // 4: spillway.v1.EraseResponse.erasures:type_name -> spillway.v1.Erasure
-	1,  // 5: spillway.v1.GetErasuresResponse.erasures:type_name -> spillway.v1.Erasure
-	1,  // 6: spillway.v1.LiftSuppressionsResponse.erasures:type_name -> spillway.v1.Erasure
-	10, // 7: spillway.v1.ListErasuresResponse.erasures:type_name -> spillway.v1.ListedErasure
-	11, // 8: spillway.v1.ListedErasure.request_time:type_name -> google.protobuf.Timestamp
-	11, // 9: spillway.v1.ListedErasure.erase_time:type_name -> google.protobuf.Timestamp
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	13, // 4: spillway.v1.Erasure.archives:type_name -> spillway.v1.ArchiveRemains
+	1,  // 5: spillway.v1.EraseResponse.erasures:type_name -> spillway.v1.Erasure
+	1,  // 6: spillway.v1.GetErasuresResponse.erasures:type_name -> spillway.v1.Erasure
+	1,  // 7: spillway.v1.LiftSuppressionsResponse.erasures:type_name -> spillway.v1.Erasure
+	10, // 8: spillway.v1.ListErasuresResponse.erasures:type_name -> spillway.v1.ListedErasure
+	11, // 9: spillway.v1.ListedErasure.request_time:type_name -> google.protobuf.Timestamp
+	11, // 10: spillway.v1.ListedErasure.erase_time:type_name -> google.protobuf.Timestamp
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_erasure_proto_init() }
@@ -933,6 +1039,7 @@ func file_spillway_v1_erasure_proto_init() {
 	if File_spillway_v1_erasure_proto != nil {
 		return
 	}
+	file_spillway_v1_archives_proto_init()
 	file_spillway_v1_warehouse_tables_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{

@@ -362,11 +362,7 @@ archiver:
   # -- How long an archiver collects events before it writes them, from 100ms to 15m.
   every: 60s
   scrub:
-    # -- Run `spillway scrub` on a schedule, which removes the events of erased users. Its pod has the archivers' token, service account and settings.
-    enabled: false
-    # -- Cron schedule, in UTC.
-    schedule: "20 3 * * *"
-    # -- Also delete all events that are older than this many days, such as 365d. If empty, they are kept.
+    # -- Archivers remove the events of erased users. With this, they also delete all events that are older than this many days, such as 365d.
     expireAfter: ""
   # -- Number of archivers. Each uses at most one core. More archivers write smaller objects.
   replicas: 1

@@ -264,6 +264,8 @@ tests:
         values: '0+1x120'
       - series: 'spillway_archive_erasures_copied_timestamp_seconds{job="spillway-archiver",instance="e",destination="archive"}'
         values: '-90000x120'
+      - series: 'spillway_archive_scrub_failing{job="spillway-archiver",instance="e",destination="archive"}'
+        values: '1x120'
       - series: 'spillway_ingest_ready{job="spillway-ingest",instance="f"}'
         values: '0x120'
       - series: 'spillway_ingest_lost_records_total{job="spillway-ingest",instance="f"}'
@@ -399,6 +401,8 @@ tests:
           - labels: '{alertname="SpillwayReplicaBehind"}'
             value: 1
           - labels: '{alertname="SpillwayRestarts"}'
+            value: 1
+          - labels: '{alertname="SpillwayScrubFails"}'
             value: 1
           - labels: '{alertname="SpillwayShardsWithoutLeader"}'
             value: 1

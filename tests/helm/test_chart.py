@@ -189,7 +189,7 @@ NEW_CASES: dict[str, Values] = {  # values that some released chart does not kno
             "enabled": True,
             "url": "s3://bucket/archive",
             "extraArgs": ["--log-level=debug"],
-            "scrub": {"enabled": True, "expireAfter": "365d"},
+            "scrub": {"expireAfter": "365d"},
         },
         "loader": {
             "enabled": True,

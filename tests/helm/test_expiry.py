@@ -1,4 +1,4 @@
-"""Tests the chart's scheduled scrubs, the expiry of dir:// tables, and their alert."""
+"""Tests the expiry of the archive and of dir:// tables in the chart."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from pathlib import Path
 
 import helm_python
 import pytest
+from spillway.archive import program as archiver
 from spillway.warehouse.program import parser
 
 from tests.helm.chart import PATH, Object, Values, find, kinds, render
@@ -25,40 +26,31 @@ def test_nothing_is_deleted_unless_the_values_say_so() -> None:
     assert "CronJob" not in kinds(render(ON_VOLUMES))
 
 
-def test_a_scrub_has_the_archivers_token_and_role_and_reaches_the_bucket() -> None:
-    objects = render(BOTH)
-    template = template_of(objects, "scrub")
-    archiver = find(objects, "Deployment", "queue-spillway-archiver")["spec"]
-    pod, archiver_pod = template["spec"], archiver["template"]["spec"]
-    (container,) = pod["containers"]
-    assert container["command"][1:] + container["args"] == [
-        *("scrub", "s3://bucket/archive", "--expire-after=365d")
-    ]
-    for field in ("serviceAccountName", "volumes"):
-        assert pod[field] == archiver_pod[field]
-    labels = template["metadata"]["labels"]
-    assert not archiver["selector"]["matchLabels"].items() <= labels.items()
-    policy = find(objects, "NetworkPolicy", "queue-spillway-scrub")["spec"]
-    assert policy["podSelector"]["matchLabels"] == labels and "affinity" not in pod
-    assert [rule["ports"][0]["port"] for rule in policy["egress"]] == ["client", 53, 443]
+@pytest.mark.parametrize(
+    ("scrub", "seconds"),
+    [
+        ({"expireAfter": "365d"}, 365 * 86_400),
+        # `helm upgrade --reuse-values` brings values that the chart no longer has.
+        ({"enabled": True, "schedule": "20 3 * * *", "expireAfter": "2d"}, 2 * 86_400),
+        ({"enabled": False, "schedule": "20 3 * * *", "expireAfter": ""}, None),
+    ],
+)
+def test_the_archiver_itself_expires_events(scrub: Values, seconds: int | None) -> None:
+    objects = render({"archiver": {"enabled": True, "url": "s3://bucket/archive", "scrub": scrub}})
+    pod = find(objects, "Deployment", "queue-spillway-archiver")["spec"]["template"]["spec"]
+    assert archiver.parser().parse_args(pod["containers"][0]["args"]).expire_after == seconds
+    assert "CronJob" not in kinds(objects)
 
 
-def test_jobs_on_volumes_run_beside_the_pods_that_have_them() -> None:
+def test_the_job_runs_beside_the_pod_that_has_the_tables() -> None:
     objects = render(
-        {
-            "archiver": {**ON_VOLUMES["archiver"], "scrub": {"enabled": True}},
-            "loader": {**ON_VOLUMES["loader"], "expiry": {"after": "730d"}},
-        }
+        {**ON_VOLUMES, "loader": {**ON_VOLUMES["loader"], "expiry": {"after": "730d"}}}
     )
-    for job, program, claim in (("scrub", "archiver", "events"), ("expiry", "loader", "tables")):
-        pod = template_of(objects, job)["spec"]
-        (term,) = pod["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-        deployment = find(objects, "Deployment", f"queue-spillway-{program}")
-        assert term["labelSelector"] == deployment["spec"]["selector"]
-        assert {"claimName": claim} in [one.get("persistentVolumeClaim") for one in pod["volumes"]]
-    assert template_of(objects, "scrub")["spec"]["containers"][0]["args"] == [
-        "/var/lib/spillway/archive"
-    ]
+    pod = template_of(objects, "expiry")["spec"]
+    (term,) = pod["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
+    deployment = find(objects, "Deployment", "queue-spillway-loader")
+    assert term["labelSelector"] == deployment["spec"]["selector"]
+    assert {"claimName": "tables"} in [one.get("persistentVolumeClaim") for one in pod["volumes"]]
     (container,) = template_of(objects, "expiry")["spec"]["containers"]
     options = parser().parse_args(container["args"])
     assert options.expire_tables and options.expire_after == 730 * 86_400
@@ -68,24 +60,25 @@ def test_jobs_on_volumes_run_beside_the_pods_that_have_them() -> None:
 @needs_promtool
 def test_an_alert_says_that_a_run_has_not_succeeded(tmp_path: Path) -> None:
     groups = [group for group in rules(BOTH) if group["name"] == "spillway-expiry"]
-    assert "\n## Scrub overdue\n" in (PATH.parents[1] / "docs/operate/runbook.md").read_text()
-    job = '{namespace="queues",cronjob="queue-spillway-scrub"}'
+    assert "\n## Expiry overdue\n" in (PATH.parents[1] / "docs/operate/runbook.md").read_text()
+    job = '{namespace="queues",cronjob="queue-spillway-expiry"}'
     scheduled = {
         f"kube_cronjob_created{job}": "0x900",
         f"kube_cronjob_status_last_schedule_time{job}": "60x900",
     }
     succeeded = f"kube_cronjob_status_last_successful_time{job}"
     firing(tmp_path, groups, scheduled, 700)
-    firing(tmp_path, groups, scheduled, 800, "SpillwayScrubOverdue queues")
-    firing(tmp_path, groups, {**scheduled, succeeded: "30x900"}, 800, "SpillwayScrubOverdue queues")
+    firing(tmp_path, groups, scheduled, 800, "SpillwayExpiryOverdue queues")
+    firing(
+        tmp_path, groups, {**scheduled, succeeded: "30x900"}, 800, "SpillwayExpiryOverdue queues"
+    )
     firing(tmp_path, groups, {**scheduled, succeeded: "90x900"}, 800)
 
 
 @pytest.mark.parametrize(
     ("values", "field"),
     [
-        ({"archiver": {"scrub": {"expireAfter": "90d"}}}, "archiver.scrub.enabled"),
-        ({"archiver": {"scrub": {"enabled": True, "expireAfter": "6m"}}}, "expireAfter"),
+        ({"archiver": {"scrub": {"expireAfter": "6m"}}}, "expireAfter"),
         ({**BOTH, "loader": {**BOTH["loader"], "directoryClaim": ""}}, "loader.directoryClaim"),
     ],
 )

@@ -167,7 +167,8 @@ def erase_a_user_and_run_the_timers(life):
     hub.run("erase", "acme", "--key=bob", "--yes")
     life.accepted.remove("of-bob")
     life.wait_until_all_has_arrived()
-    assert "1 event removed" in hub.run_job("scrub") and b"of-bob" not in life.archived()
+    hub.run("scrub", str(hub.directory / "var/lib/spillway-archive"))
+    assert b"of-bob" not in life.archived()
     assert "keep all events" in hub.run_job("expire")
 
     # One event is only in the node's queues, and another has left them for the archive.

@@ -515,6 +515,25 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     assert subscriptions() == ["analytics"]
 
 
+def test_an_erasure_covers_all_sources_and_shows_on_the_users_page(page, server):
+    server.call("AddSources", customer="shop", names=["ios"])
+    page.visit("customer", tenant="shop")
+    shows(page, "Other sources of this customer")
+    dialog = page.get_by_role("dialog")
+    button(page, "Erase").click()
+    dialog.get_by_label("Users").fill("ada")
+    dialog.get_by_label("Suppress").check()
+    assert "--customer" in command_in(dialog, "in all its sources")
+    button(dialog, "Erase").click()
+    expect(dialog).to_contain_text("Erased")
+    page.keyboard.press("Escape")
+
+    page.visit("user", id="ada", customer="shop")
+    shows(page, "The user is suppressed in shop~ios")
+    page.visit("user", id="ada", tenant="shop")
+    shows(page, "The user is suppressed:")
+
+
 def test_a_test_event_of_a_destination_shows_its_answer_or_that_it_was_left_out(page, server):
     server.call(
         "CreateDestination",

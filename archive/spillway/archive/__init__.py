@@ -8,6 +8,8 @@ archiver.py      leases messages, writes them to the store, and acknowledges the
 metrics.py       the archiver's metrics
 replay.py        sends archived events to a destination
 event_filter.py  applies filters and opt-outs to archived events
+scrubber.py      decides when an archiver scrubs, and reports the result to the cluster
+scrub_lease.py   lets one scrub at a time change the archive
 scrub.py         removes erased and expired events, and finds damaged objects
 merging.py       reads a time span in order, each event once
 bookmark.py      stores the progress of a replay

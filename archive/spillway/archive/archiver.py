@@ -3,7 +3,7 @@
 One task leases messages and collects them in a batch. When the batch is full or old enough, it is
 written, and its messages are acknowledged only after the store has confirmed that. If the write
 fails, they are released and the destination's circuit breaker opens. Another task copies the
-cluster's list of erasures into the archive.
+cluster's list of erasures into the archive, and a third then scrubs it if that is due.
 
 Messages are leased in runs: consecutive messages of one ordering key. The credit is how much the
 archiver may hold under lease at a time.
@@ -21,6 +21,7 @@ from spillway.archive import erasures
 from spillway.archive.errors import ArchiveError, Damaged
 from spillway.archive.events import Line, lines_of
 from spillway.archive.objects import Archive
+from spillway.archive.scrubber import Scrubber
 from spillway.client import (
     Client,
     Consumer,
@@ -47,7 +48,7 @@ GATHER_SECONDS = 1.0
 # thousands.
 SETTLE_RUNS = 256
 # The time between copies of the list of erasures.
-ERASURES_SECONDS = 600.0
+ERASURES_SECONDS = 60.0
 _ERASURES_RETRY_SECONDS = 10.0
 
 
@@ -71,9 +72,10 @@ class Archiver:
         archive: Archive,
         every: float = EVERY_SECONDS,
         name: str = "",
+        expire_after: float | None = None,
     ) -> None:
         """`every` is the age in seconds at which an event is written, unless its batch is full
-        before."""
+        before. Events that are older than `expire_after` seconds are deleted from the archive."""
         self.destination = destination
         self.archive = archive
         self.consumer: Consumer | None = None
@@ -84,6 +86,8 @@ class Archiver:
         # The events of a lost lease are delivered again, and may be archived twice.
         self.leases_lost = 0
         self.erasures_copied = 0.0  # when that last worked, in seconds since 1970
+        self.scrubber = Scrubber(client.admin, destination, archive.store, expire_after)
+        self._erasures_are_fresh = asyncio.Event()
         self._client = client
         self._every = every
         self._name = name
@@ -126,12 +130,14 @@ class Archiver:
             # first await, at which the consumer subscribes.
             self.consumer.session = unique_id(ARCHIVER_PREFIX)
 
-            collecting, copying = (
-                asyncio.create_task(self._collect(self.consumer)),
+            collecting = asyncio.create_task(self._collect(self.consumer))
+            tasks = [
+                collecting,
                 asyncio.create_task(self._copy_erasures()),
-            )
+                asyncio.create_task(self._scrub()),
+            ]
             try:
-                for task in (collecting, copying):
+                for task in tasks:
                     task.add_done_callback(lambda _: self.stop())
                 while not self._stopping:
                     await self._wait_until_due()
@@ -142,13 +148,13 @@ class Archiver:
                 collecting.cancel()
                 if not self.failure:
                     await self._write_batch()
-                for task in (collecting, copying):
+                for task in tasks:
                     if task.done() and not task.cancelled():
                         task.result()
             finally:
-                collecting.cancel()
-                copying.cancel()
-                await asyncio.gather(collecting, copying, return_exceptions=True)
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _collect(self, consumer: Consumer) -> None:
         async for run in consumer.runs():
@@ -259,6 +265,12 @@ class Archiver:
             await self.archive.claim(self.destination)
             self._has_claimed = True
 
+    async def _scrub(self) -> None:
+        while True:
+            await self._erasures_are_fresh.wait()
+            self._erasures_are_fresh.clear()
+            await self.scrubber.scrub_if_due()
+
     async def _copy_erasures(self) -> None:
         reported = ""
         while True:
@@ -266,6 +278,7 @@ class Archiver:
                 await self._claim_archive()
                 await erasures.copy(self._client.admin, self.archive)
                 self.erasures_copied, reported = time.time(), ""
+                self._erasures_are_fresh.set()
             except PermissionDenied as error:
                 raise PermissionDenied(
                     f"{error}; an archiver needs the scope read '*' to learn of erasures"

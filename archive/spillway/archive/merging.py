@@ -99,6 +99,7 @@ async def fetched(
     on_damage: OnDamage,
     on_unread: Callable[[StoreError], None],
     tenants: list[str] | None = None,
+    ahead_bytes: int = AHEAD_BYTES,
 ) -> AsyncGenerator[tuple[Object, bytes, int], None]:
     """Downloads the objects of an hour that overlap a selection, several at a time. Yields each in
     order, with its compressed bytes and their number of lines. Only the part with the selection's
@@ -123,7 +124,7 @@ async def fetched(
             for archived in reversed(remaining[-AHEAD_OBJECTS:]):
                 if archived not in reads:
                     reads[archived] = asyncio.create_task(archive.fetch(archived, tenants))
-                if (size := size + archived.size) > AHEAD_BYTES:
+                if (size := size + archived.size) > ahead_bytes:
                     break
             archived = remaining.pop()
             seen.add(archived.name)

@@ -56,6 +56,13 @@ COPIED = Metric(
     "Unix time at which the archive last had all erasures; 0 before the first copy.",
     _LABELS,
 )
+SCRUB_FAILING = Metric(
+    "spillway_archive_scrub_failing",
+    "gauge",
+    "1",
+    "1 if this archiver's last scrub failed.",
+    _LABELS,
+)
 REACHABLE = Metric(
     "spillway_archive_broker_reachable",
     "gauge",
@@ -63,7 +70,19 @@ REACHABLE = Metric(
     "1 while a node that grants leases is reachable.",
     _LABELS,
 )
-ALL = [EVENTS, OBJECTS, BYTES, FAILURES, FAILING, LOST, HELD, COPIED, REACHABLE, *process.ALL]
+ALL = [
+    EVENTS,
+    OBJECTS,
+    BYTES,
+    FAILURES,
+    FAILING,
+    LOST,
+    HELD,
+    COPIED,
+    SCRUB_FAILING,
+    REACHABLE,
+    *process.ALL,
+]
 
 
 async def collect(archiver: Archiver) -> list[Family]:
@@ -77,6 +96,7 @@ async def collect(archiver: Archiver) -> list[Family]:
         LOST: archiver.leases_lost,
         HELD: archiver.held,
         COPIED: archiver.erasures_copied,
+        SCRUB_FAILING: int(bool(archiver.scrubber.failure)),
         REACHABLE: int(archiver.reachable),
     }
     return [

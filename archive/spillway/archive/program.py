@@ -18,6 +18,7 @@ from spillway.client.programs.connecting import add_arguments, connect, from_arg
 from spillway.client.programs.exit_codes import exit_code_of
 from spillway.client.programs.monitoring import add_log_arguments, add_monitor_arguments, publish
 from spillway.client.programs.running import Failed, option_type, run_program, stop_on_signals
+from spillway.contract.limits import ARCHIVE_EXPIRY_SECONDS_MIN
 from spillway.system.stores import open_store
 
 log = logging.getLogger("spillway.archive")
@@ -34,8 +35,9 @@ def parser() -> argparse.ArgumentParser:
     arguments = argparse.ArgumentParser(
         prog="spillway archive",
         description=(
-            "Writes the messages of a destination to an object store, as compressed JSON lines. "
-            "Any number of archivers may run; they share the work."
+            "Writes the messages of a destination to an object store, as compressed JSON lines, "
+            "and removes the events of erased users from it. Any number of archivers may run; they "
+            "share the work."
         ),
     )
     arguments.add_argument(
@@ -61,6 +63,12 @@ def parser() -> argparse.ArgumentParser:
             "write buffered events after this long, or sooner if they fill an object (default: 60s)"
         ),
     )
+    arguments.add_argument(
+        "--expire-after",
+        metavar="DURATION",
+        type=option_type(_parse_expiry),
+        help="delete archived events that are older than this, such as 90d (default: keep them)",
+    )
     arguments.add_argument("--name", default="", help="display name of this archiver")
     add_arguments(arguments)
     add_monitor_arguments(arguments)
@@ -83,13 +91,24 @@ def _parse_interval(text: str) -> float:
     return seconds
 
 
+def _parse_expiry(text: str) -> float:
+    if (seconds := parse_duration(text)) < ARCHIVE_EXPIRY_SECONDS_MIN:
+        raise ValueError(f"must be at least 1d, not {text}; write months as days, such as 180d")
+    return seconds
+
+
 async def archive(options: argparse.Namespace) -> None:
     """Archives until SIGTERM or SIGINT."""
     connection = from_arguments(options)
     try:
         async with AsyncExitStack() as stack, connect(connection) as client:
             archiver = Archiver(
-                client, options.destination, Archive(options.store), options.every, options.name
+                client,
+                options.destination,
+                Archive(options.store),
+                options.every,
+                options.name,
+                options.expire_after,
             )
             stop_on_signals(stack, archiver.stop)
             await publish(

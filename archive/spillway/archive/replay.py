@@ -23,6 +23,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
 from datetime import datetime
+from functools import partial
 from typing import TypeVar
 
 from spillway.archive import bookmark, erasures
@@ -593,14 +594,13 @@ class Replay:
                 if erased_tenants.covers(name, event.key, ms):
                     tenants.add(name)
         for tenant, keys in users.items():
+            erase: Callable[..., Awaitable[object]] = (
+                partial(self._admin.erase_tenant, tenant)
+                if tenant in tenants
+                else partial(self._admin.erase_users, tenant, sorted(keys))
+            )
             try:
-                if tenant in tenants:
-                    # The lambda is called before the loop moves on, so it may use `tenant`.
-                    await self._retrying(lambda: self._admin.erase_tenant(tenant, wait=False))  # noqa: B023
-                else:
-                    await self._retrying(
-                        lambda: self._admin.erase_users(tenant, sorted(keys), wait=False)  # noqa: B023
-                    )
+                await self._retrying(partial(erase, wait=False, one_source=True))
             except SpillwayError as error:
                 raise ArchiveError(
                     f"events of tenant {tenant!r} were replayed while their user was being "

@@ -14,19 +14,23 @@ from __future__ import annotations
 
 import asyncio
 import time
-from contextlib import aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass, field
 
 from spillway.archive import erasures
 from spillway.archive.erasures import DONE, NEW, READS_MAX, RUNNING, Erased, File
 from spillway.archive.errors import Damaged
+from spillway.archive.events import Line
 from spillway.archive.merging import Selection, fetched
 from spillway.archive.objects import HOUR_MS, Archive, Object
+from spillway.archive.scrub_lease import ScrubLease
 from spillway.client import Admin
 from spillway.system.stores import Missing, StoreError
 
 # An archiver's write that began before an erasure may arrive this long after it.
 LATE_MS = 90_000
+# A scrub downloads less ahead than a replay, because it shares an archiver's memory.
+AHEAD_BYTES = 16 << 20
 END_MS = 253_402_300_800_000  # the year 10000
 
 
@@ -44,6 +48,12 @@ class Report:
     expired: int = 0  # how many events have expired
     # Events that were left in place, because it is unknown whether an erasure covers them.
     doubtful: int = 0
+
+    @property
+    def failure(self) -> str:
+        """Says in one line what could not be read or deleted, if anything."""
+        first, *others = [*self.damaged, *self.unread] or [""]
+        return first + f", and {len(others)} more" * bool(others)
 
     def add(self, error: Damaged | StoreError) -> None:
         """Notes an object that is damaged, or could not be read."""
@@ -79,17 +89,25 @@ async def expire(archive: Archive, before_ms: int, report: Report, dry_run: bool
 
 
 async def scrub(
-    admin: Admin, archive: Archive, report: Report, dry_run: bool = False, since_ms: int = 0
-) -> None:
+    admin: Admin,
+    archive: Archive,
+    report: Report,
+    dry_run: bool = False,
+    since_ms: int = 0,
+    lease: ScrubLease | None = None,
+) -> int:
     """Removes the events of all users who were erased since the last scrub. It can be killed at any
     time, and run again.
 
     A new object is written before the old one is deleted, so readers see repeats at worst. It goes
     on past what it cannot read. It skips the events before `since_ms`, which `expire` has deleted.
+    Returns the time up to which erasures are applied, provided that `report` has no failure.
     Raises SpillwayError (which includes ArchiveError) and StoreError."""
     # This is None if the destination has been deleted.
     has_endpoints = await erasures.has_endpoints(admin, (await archive.label()).destination)
-    settled_ms = time.time_ns() // 1_000_000 - LATE_MS
+    now_ms = time.time_ns() // 1_000_000
+    # The cluster's clock dates erasures, so a fast clock here must not pass for their age.
+    settled_ms = (min(now_ms, lease.cluster_ms) if lease else now_ms) - LATE_MS
     in_cluster, _next_cursor = await erasures.list_in_cluster(admin, cursor="")
     if not dry_run:
         await erasures.copy(admin, archive)  # from the cluster into the folder NEW
@@ -111,7 +129,7 @@ async def scrub(
     recent = [entry for entry in (*in_cluster, *entries) if entry.until_ms > settled_ms]
     report.unfinished = len({(entry.tenant, entry.digest) for entry in recent})
     if not entries:
-        return
+        return settled_ms
     erased = Erased(entries, endpoints=bool(has_endpoints))
     # This also matches the doubtful events.
     suspected = Erased(entries, endpoints=has_endpoints is not False)
@@ -120,16 +138,25 @@ async def scrub(
     async for hour in archive.hours(since_ms, span.until_ms, report.add):
         async with aclosing(
             fetched(
-                archive, hour, span, on_damage=report.add, on_unread=report.add, tenants=tenants
+                archive,
+                hour,
+                span,
+                on_damage=report.add,
+                on_unread=report.add,
+                tenants=tenants,
+                ahead_bytes=AHEAD_BYTES,
             )
         ) as objects:
             async for download in objects:
-                await _scrub_object(archive, download, erased, suspected, report, dry_run)
+                if lease:
+                    await lease.keep()
+                await _scrub_object(archive, download, erased, suspected, report, dry_run, lease)
 
     # An object that was not read may have erased users, and come back from a copy or from cold
     # storage.
     if not dry_run and not report.damaged and not report.unread:
         await _mark_done(archive, files, settled_ms, has_endpoints)
+    return settled_ms
 
 
 async def _scrub_object(
@@ -139,34 +166,50 @@ async def _scrub_object(
     suspected: Erased,
     report: Report,
     dry_run: bool,
+    lease: ScrubLease | None,
 ) -> None:
     """Replaces an object with a copy without erased events, if it has any. `download` may have
     only the part of it in which the tenants with erasures lie."""
     archived, data, count = download
     report.objects += 1
-    try:
-        # For each suspected event, this says whether it is certainly erased.
-        certainties = [
+    if not data and not count:  # the index shows that it has none of these tenants
+        return
+
+    def find_suspects(data: bytes, count: int) -> list[bool]:
+        """Returns for each suspected event whether it is certainly erased."""
+        return [
             erased.covers(event.tenant, event.key, ms)
             for event, ms, _ in archive.events(archived, data, count)
             if suspected.covers(event.tenant, event.key, ms)
         ]
+
+    def without_erased(data: bytes, count: int) -> list[Line]:
+        return [
+            (event.tenant, ms, line)
+            for event, ms, line in archive.events(archived, data, count)
+            if not erased.covers(event.tenant, event.key, ms)
+        ]
+
+    try:
+        # Parsing an object takes long, so a thread does it while an archiver goes on with its work.
+        certainties = await asyncio.to_thread(find_suspects, data, count)
         report.doubtful += certainties.count(False)
         if not any(certainties):
             return
         if count != archived.lines:
             data, count = await archive.fetch(archived)
-        remaining = [
-            (event.tenant, ms, line)
-            for event, ms, line in archive.events(archived, data, count)
-            if not erased.covers(event.tenant, event.key, ms)
-        ]
+        remaining = await asyncio.to_thread(without_erased, data, count)
+        if not dry_run:
+            # The object is valid without its index. If the store refuses deletions, this fails
+            # before a copy is written, of which each scrub would otherwise add another.
+            await archive.store.delete(archived.index_path)
     except (Damaged, StoreError) as error:
         report.add(error)
         return
 
     if not dry_run:
-        await archive.write(remaining)
+        async with lease.writing() if lease else nullcontext():
+            await archive.write(remaining)
         try:
             await archive.delete(archived)
         except StoreError as error:

@@ -12,6 +12,7 @@ from spillway.broker.runtime.jobs.notifier import Notifier
 from spillway.broker.runtime.jobs.skipped_copies import SkippedCopies
 from spillway.broker.runtime.jobs.tenant_watch import TenantWatch
 from spillway.broker.runtime.node import Node
+from spillway.broker.services.admin.archives import ArchiveHandlers
 from spillway.broker.services.admin.attempts import AttemptHandlers
 from spillway.broker.services.admin.breakers import BreakerHandlers
 from spillway.broker.services.admin.cluster import ClusterService, TopologyView
@@ -277,6 +278,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         ),
         TenantDeletion(meta_leader, shards, store, tenants, trials, messages.PurgeMessages),
         erasures,
+        ArchiveHandlers(node.context, meta_leader),
         SourceHandlers(meta_leader, source_lists, source_limits, erasures.revoke_access),
         stats,
         destination_list,

@@ -80,6 +80,7 @@ if TYPE_CHECKING:
     )
     from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
     from spillway.client.model import (
+        ArchiveRemains,
         Attempt,
         BacklogChange,
         BackupProgress,
@@ -226,6 +227,7 @@ __all__ = [
     "AdaptiveLimit",
     "Admin",
     "AlreadyExists",
+    "ArchiveRemains",
     "Attempt",
     "AwsLogin",
     "BacklogChange",

@@ -476,6 +476,17 @@ class WarehouseRemains:
 
 
 @dataclass(frozen=True, slots=True)
+class ArchiveRemains:
+    """Names an archive that may still have events which an erasure covers."""
+
+    destination: str  # The archived destination.
+    in_progress: bool  # True if an archiver will scrub it. Otherwise somebody has to act.
+    location: str  # The archive's URL or directory. Empty if the caller is no admin.
+    explanation: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
 class Erasure:
     """Describes the last erasure of a user or a tenant. The counts say what was removed; they are 0
     until `erase_time` is known."""
@@ -499,6 +510,9 @@ class Erasure:
     identified: bool = False  # In a dry run: true if an event has this key as its `userId`.
     # The warehouses that have not applied the erasure yet, or cannot, also once it is ERASED.
     warehouses: tuple[WarehouseRemains, ...] = ()
+    archives: tuple[ArchiveRemains, ...] = ()  # Likewise, the archives that are not scrubbed yet.
+    # True once it is ERASED, and no archive or warehouse has yet to follow.
+    finished: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,3 +80,10 @@ RESPONSE_VALUES_MAX = 100_000
 # The most failed items in the response to a batch, each of which is evaluated by `failed_item`.
 # That is two for each message of the largest batch.
 FAILED_ITEMS_MAX = 2048
+
+# A scrub has an archive to itself for this long, unless it extends its lease. That is twice as long
+# as a write to a store can take.
+SCRUB_LEASE_SECONDS = 180
+SCRUB_PAUSE_SECONDS_MAX = 86_400  # between two scrubs of archivers
+ARCHIVE_EXPIRY_SECONDS_MIN = 86_400  # so that "6m", meant as months, does not empty an archive
+SCRUB_TEXT_MAX = 1000  # characters of an archive's location, and of the failure of a scrub

@@ -426,8 +426,19 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.destination }}: erasures have not been copied to the archive in the last day'
-          description: 'The cluster forgets an erasure after 30 days. A replay could then bring the user back.'
+          description: 'The events of erased users stay in the archive, and their erasures do not finish.'
           runbook_url: docs/operate/runbook.md#erasures-not-copied
+      # Archivers try again after an hour, so one passing failure does not fire.
+      - alert: SpillwayScrubFails
+        expr: >-
+          max by (namespace, destination) (spillway_archive_scrub_failing) == 1
+        for: 90m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.destination }}: scrubs of the archive fail'
+          description: 'Erased users or expired events remain in the archive.'
+          runbook_url: docs/operate/runbook.md#scrubs-fail
   # A loader syncs as soon as it starts, often before its first scrape. So the counters of a new process count in full.
   - name: spillway-load
     rules:

@@ -7,7 +7,7 @@
 {{/* The values under `archiver`, as JSON. `helm upgrade --reuse-values` from a release without them brings no defaults, so they stand here, too. */}}
 {{- define "spillway.archiverValues" -}}
 {{- $given := deepCopy (default dict .Values.archiver) }}
-{{- $defaults := dict "replicas" 1 "destination" "archive" "every" "60s" "scrub" (dict "schedule" "20 3 * * *") "serviceAccount" (dict "create" true) "egress" (list (dict "ports" (list (dict "port" 443)))) }}
+{{- $defaults := dict "replicas" 1 "destination" "archive" "every" "60s" "serviceAccount" (dict "create" true) "egress" (list (dict "ports" (list (dict "port" 443)))) }}
 {{- if not (hasKey $given "resources") }}
 {{- $_ := set $given "resources" (dict "requests" (dict "cpu" "250m" "memory" "768Mi") "limits" (dict "memory" "768Mi")) }}
 {{- end }}
@@ -22,6 +22,9 @@ args:
   - {{ $a.url | default "/var/lib/spillway/archive" | quote }}
   - --name=$(POD_NAME)
   - --every={{ $a.every }}
+  {{- with ($a.scrub).expireAfter }}
+  - --expire-after={{ . }}
+  {{- end }}
   {{- include "spillway.monitorArgs" . | nindent 2 }}
 {{ include "spillway.monitoredProgram" . }}
 {{- with $a.existingClaim }}
@@ -42,9 +45,6 @@ tokenSecret: {{ include "spillway.programTokenSecret" (list . "archiver" $a.toke
 
 {{- define "spillway.archiverChecks" -}}
 {{- $a := default dict .Values.archiver }}
-{{- if and ($a.scrub).expireAfter (not $a.scrub.enabled) }}
-{{- fail "archiver.scrub.expireAfter is set, but only a scrub expires events: set archiver.scrub.enabled" }}
-{{- end }}
 {{- if and $a.enabled (eq (empty $a.url) (empty $a.existingClaim)) }}
 {{- fail "archiver is enabled and needs exactly one store: set either archiver.url, such as s3://BUCKET/archive, or archiver.existingClaim" }}
 {{- end }}

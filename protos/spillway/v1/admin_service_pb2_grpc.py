@@ -4,6 +4,7 @@ import grpc
 import warnings
 
 from spillway.v1 import admin_service_pb2 as spillway_dot_v1_dot_admin__service__pb2
+from spillway.v1 import archives_pb2 as spillway_dot_v1_dot_archives__pb2
 from spillway.v1 import counts_pb2 as spillway_dot_v1_dot_counts__pb2
 from spillway.v1 import customer_sources_pb2 as spillway_dot_v1_dot_customer__sources__pb2
 from spillway.v1 import deliveries_pb2 as spillway_dot_v1_dot_deliveries__pb2
@@ -378,6 +379,11 @@ class AdminServiceStub:
                 '/spillway.v1.AdminService/LiftSuppressions',
                 request_serializer=spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsResponse.FromString,
+                _registered_method=True)
+        self.RecordScrub = channel.unary_unary(
+                '/spillway.v1.AdminService/RecordScrub',
+                request_serializer=spillway_dot_v1_dot_archives__pb2.RecordScrubRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_archives__pb2.RecordScrubResponse.FromString,
                 _registered_method=True)
         self.CreateRoute = channel.unary_unary(
                 '/spillway.v1.AdminService/CreateRoute',
@@ -1028,6 +1034,14 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RecordScrub(self, request, context):
+        """Takes, extends or returns the lease that lets one program scrub an archive, and stores which
+        erasures the archive has applied. Since 0.9.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateRoute(self, request, context):
         """Creates a route. Returns ALREADY_EXISTS if its source has one, or INVALID_ARGUMENT if a filter
         does not parse, a target is unknown or routes would form a cycle.
@@ -1524,6 +1538,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.LiftSuppressions,
                     request_deserializer=spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsResponse.SerializeToString,
+            ),
+            'RecordScrub': grpc.unary_unary_rpc_method_handler(
+                    servicer.RecordScrub,
+                    request_deserializer=spillway_dot_v1_dot_archives__pb2.RecordScrubRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_archives__pb2.RecordScrubResponse.SerializeToString,
             ),
             'CreateRoute': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateRoute,
@@ -3389,6 +3408,33 @@ class AdminService:
             '/spillway.v1.AdminService/LiftSuppressions',
             spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsRequest.SerializeToString,
             spillway_dot_v1_dot_erasure__pb2.LiftSuppressionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RecordScrub(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/RecordScrub',
+            spillway_dot_v1_dot_archives__pb2.RecordScrubRequest.SerializeToString,
+            spillway_dot_v1_dot_archives__pb2.RecordScrubResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ isort:skip_file
 from collections import abc as _abc
 from grpc import aio as _aio
 from spillway.v1 import admin_service_pb2 as _admin_service_pb2
+from spillway.v1 import archives_pb2 as _archives_pb2
 from spillway.v1 import counts_pb2 as _counts_pb2
 from spillway.v1 import customer_sources_pb2 as _customer_sources_pb2
 from spillway.v1 import deliveries_pb2 as _deliveries_pb2
@@ -311,6 +312,10 @@ class AdminServiceStub:
     """
     LiftSuppressions: _grpc.UnaryUnaryMultiCallable[_erasure_pb2.LiftSuppressionsRequest, _erasure_pb2.LiftSuppressionsResponse]
     """Stops dropping the new messages of suppressed users, or of a suppressed tenant."""
+    RecordScrub: _grpc.UnaryUnaryMultiCallable[_archives_pb2.RecordScrubRequest, _archives_pb2.RecordScrubResponse]
+    """Takes, extends or returns the lease that lets one program scrub an archive, and stores which
+    erasures the archive has applied. Since 0.9.0.
+    """
     CreateRoute: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]
     """Creates a route. Returns ALREADY_EXISTS if its source has one, or INVALID_ARGUMENT if a filter
     does not parse, a target is unknown or routes would form a cycle.
@@ -656,6 +661,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     LiftSuppressions: _aio.UnaryUnaryMultiCallable[_erasure_pb2.LiftSuppressionsRequest, _erasure_pb2.LiftSuppressionsResponse]  # type: ignore[assignment]
     """Stops dropping the new messages of suppressed users, or of a suppressed tenant."""
+    RecordScrub: _aio.UnaryUnaryMultiCallable[_archives_pb2.RecordScrubRequest, _archives_pb2.RecordScrubResponse]  # type: ignore[assignment]
+    """Takes, extends or returns the lease that lets one program scrub an archive, and stores which
+    erasures the archive has applied. Since 0.9.0.
+    """
     CreateRoute: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CreateRouteRequest, _admin_service_pb2.CreateRouteResponse]  # type: ignore[assignment]
     """Creates a route. Returns ALREADY_EXISTS if its source has one, or INVALID_ARGUMENT if a filter
     does not parse, a target is unknown or routes would form a cycle.
@@ -1388,6 +1397,16 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_erasure_pb2.LiftSuppressionsResponse, _abc.Awaitable[_erasure_pb2.LiftSuppressionsResponse]]:
         """Stops dropping the new messages of suppressed users, or of a suppressed tenant."""
+
+    @_abc_1.abstractmethod
+    def RecordScrub(
+        self,
+        request: _archives_pb2.RecordScrubRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_archives_pb2.RecordScrubResponse, _abc.Awaitable[_archives_pb2.RecordScrubResponse]]:
+        """Takes, extends or returns the lease that lets one program scrub an archive, and stores which
+        erasures the archive has applied. Since 0.9.0.
+        """
 
     @_abc_1.abstractmethod
     def CreateRoute(

@@ -11,6 +11,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from spillway.v1 import archives_pb2 as _archives_pb2
 from spillway.v1 import warehouse_tables_pb2 as _warehouse_tables_pb2
 import builtins as _builtins
 import sys
@@ -39,8 +40,8 @@ class _ErasureStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErasureS
     """
     ERASURE_STATE_ERASED: _ErasureState.ValueType  # 2
     """Nothing that was accepted before the request can be read or delivered, and every lease on it
-    has run out. The bytes leave the disks within the nodes' `erase_within_seconds`. Warehouses
-    follow later; see `Erasure.warehouses`.
+    has run out. The bytes leave the disks within the nodes' `erase_within_seconds`. Archives and
+    warehouses follow later; see `Erasure.finished`.
     """
 
 class ErasureState(_ErasureState, metaclass=_ErasureStateEnumTypeWrapper):
@@ -56,8 +57,8 @@ may still be delivered, and new messages may be dropped.
 """
 ERASURE_STATE_ERASED: ErasureState.ValueType  # 2
 """Nothing that was accepted before the request can be read or delivered, and every lease on it
-has run out. The bytes leave the disks within the nodes' `erase_within_seconds`. Warehouses
-follow later; see `Erasure.warehouses`.
+has run out. The bytes leave the disks within the nodes' `erase_within_seconds`. Archives and
+warehouses follow later; see `Erasure.finished`.
 """
 Global___ErasureState: _TypeAlias = ErasureState  # noqa: Y015
 
@@ -84,6 +85,9 @@ class Erasure(_message.Message):
     IDENTIFIED_FIELD_NUMBER: _builtins.int
     WAREHOUSES_FIELD_NUMBER: _builtins.int
     NUMBER_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    ARCHIVES_FIELD_NUMBER: _builtins.int
+    FINISHED_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The user's key, as in the request; empty for the whole tenant."""
     state: Global___ErasureState.ValueType
@@ -114,6 +118,12 @@ class Erasure(_message.Message):
     """Is higher for a later request about the same tenant. Lifting a suppression counts as a request.
     Since 0.8.0.
     """
+    tenant: _builtins.str
+    """The tenant, which is one of the sources if the call covers a customer. Since 0.9.0."""
+    finished: _builtins.bool
+    """Whether it is ERASED, and no archive or warehouse has yet to follow. The tables that are LEFT to
+    an erased tenant do not count. Confirm a deletion request when this is true. Since 0.9.0.
+    """
     @_builtins.property
     def request_time(self) -> _timestamp_pb2.Timestamp:
         """When it was requested."""
@@ -135,6 +145,13 @@ class Erasure(_message.Message):
         entries have no texts. Since 0.8.0.
         """
 
+    @_builtins.property
+    def archives(self) -> _containers.RepeatedCompositeFieldContainer[_archives_pb2.ArchiveRemains]:
+        """The archives that may still have events which this erasure covers, also once it is ERASED. An
+        entry goes when a scrub has removed them. It loses its texts like one of `warehouses`. Since
+        0.9.0.
+        """
+
     def __init__(
         self,
         *,
@@ -153,10 +170,13 @@ class Erasure(_message.Message):
         identified: _builtins.bool = ...,
         warehouses: _abc.Iterable[_warehouse_tables_pb2.WarehouseRemains] | None = ...,
         number: _builtins.int = ...,
+        tenant: _builtins.str = ...,
+        archives: _abc.Iterable[_archives_pb2.ArchiveRemains] | None = ...,
+        finished: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["erase_time", b"erase_time", "request_time", b"request_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "identified", b"identified", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "number", b"number", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed", "warehouses", b"warehouses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archives", b"archives", "attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "finished", b"finished", "identified", b"identified", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "number", b"number", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed", "tenant", b"tenant", "warehouses", b"warehouses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -164,7 +184,9 @@ Global___Erasure: _TypeAlias = Erasure  # noqa: Y015
 
 @_typing.final
 class EraseRequest(_message.Message):
-    """Request of Erase. Set either `keys` or `whole_tenant`."""
+    """Request of Erase. Set either `keys` or `whole_tenant`. If `tenant` is a customer with other
+    sources, also set either `by_customer` or `one_source`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -173,6 +195,8 @@ class EraseRequest(_message.Message):
     WHOLE_TENANT_FIELD_NUMBER: _builtins.int
     SUPPRESS_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    BY_CUSTOMER_FIELD_NUMBER: _builtins.int
+    ONE_SOURCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
     whole_tenant: _builtins.bool
@@ -186,6 +210,12 @@ class EraseRequest(_message.Message):
     """
     validate_only: _builtins.bool
     """Dry run: returns the count without changing anything."""
+    by_customer: _builtins.bool
+    """Covers all the sources of the customer `tenant`, including removed ones. The number of keys
+    times that of sources may be up to 4000. Needs feature level 9. Since 0.9.0.
+    """
+    one_source: _builtins.bool
+    """Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of up to 1000 users."""
@@ -198,10 +228,12 @@ class EraseRequest(_message.Message):
         whole_tenant: _builtins.bool = ...,
         suppress: _builtins.bool = ...,
         validate_only: _builtins.bool = ...,
+        by_customer: _builtins.bool = ...,
+        one_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "suppress", b"suppress", "tenant", b"tenant", "validate_only", b"validate_only", "whole_tenant", b"whole_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "keys", b"keys", "one_source", b"one_source", "suppress", b"suppress", "tenant", b"tenant", "validate_only", b"validate_only", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -216,7 +248,7 @@ class EraseResponse(_message.Message):
     ERASURES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def erasures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Erasure]:
-        """One for each key, or one for the tenant."""
+        """For each covered source in turn: one for each key, or one for the tenant."""
 
     def __init__(
         self,
@@ -233,17 +265,27 @@ Global___EraseResponse: _TypeAlias = EraseResponse  # noqa: Y015
 
 @_typing.final
 class GetErasuresRequest(_message.Message):
-    """Request of GetErasures. Set either `keys` or `whole_tenant`."""
+    """Request of GetErasures. Set either `keys` or `whole_tenant`. Without `by_customer` and
+    `one_source`, it covers those of the customer's sources that the caller may read.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     TENANT_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     WHOLE_TENANT_FIELD_NUMBER: _builtins.int
+    BY_CUSTOMER_FIELD_NUMBER: _builtins.int
+    ONE_SOURCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
     whole_tenant: _builtins.bool
     """Asks for the erasure of the whole tenant."""
+    by_customer: _builtins.bool
+    """Covers all the sources of the customer `tenant`, including removed ones. The number of keys
+    times that of sources may be up to 4000. Since 0.9.0.
+    """
+    one_source: _builtins.bool
+    """Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of up to 1000 users."""
@@ -254,10 +296,12 @@ class GetErasuresRequest(_message.Message):
         tenant: _builtins.str = ...,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         whole_tenant: _builtins.bool = ...,
+        by_customer: _builtins.bool = ...,
+        one_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "tenant", b"tenant", "whole_tenant", b"whole_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "keys", b"keys", "one_source", b"one_source", "tenant", b"tenant", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -272,7 +316,7 @@ class GetErasuresResponse(_message.Message):
     ERASURES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def erasures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Erasure]:
-        """One for each key, or one for the tenant."""
+        """For each covered source in turn: one for each key, or one for the tenant."""
 
     def __init__(
         self,
@@ -289,17 +333,27 @@ Global___GetErasuresResponse: _TypeAlias = GetErasuresResponse  # noqa: Y015
 
 @_typing.final
 class LiftSuppressionsRequest(_message.Message):
-    """Request of LiftSuppressions. Set either `keys` or `whole_tenant`."""
+    """Request of LiftSuppressions. Set either `keys` or `whole_tenant`. If `tenant` is a customer with
+    other sources, also set either `by_customer` or `one_source`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     TENANT_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     WHOLE_TENANT_FIELD_NUMBER: _builtins.int
+    BY_CUSTOMER_FIELD_NUMBER: _builtins.int
+    ONE_SOURCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
     whole_tenant: _builtins.bool
     """Lifts the suppression of the whole tenant, but not those of its users."""
+    by_customer: _builtins.bool
+    """Covers all the sources of the customer `tenant`, including removed ones. The number of keys
+    times that of sources may be up to 4000. Needs feature level 9. Since 0.9.0.
+    """
+    one_source: _builtins.bool
+    """Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of up to 1000 users."""
@@ -310,10 +364,12 @@ class LiftSuppressionsRequest(_message.Message):
         tenant: _builtins.str = ...,
         keys: _abc.Iterable[_builtins.str] | None = ...,
         whole_tenant: _builtins.bool = ...,
+        by_customer: _builtins.bool = ...,
+        one_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "tenant", b"tenant", "whole_tenant", b"whole_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "keys", b"keys", "one_source", b"one_source", "tenant", b"tenant", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -328,9 +384,7 @@ class LiftSuppressionsResponse(_message.Message):
     ERASURES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def erasures(self) -> _containers.RepeatedCompositeFieldContainer[Global___Erasure]:
-        """One entry per key, or one for the tenant. An entry stays `suppressed` until every shard has
-        applied the change.
-        """
+        """As in EraseResponse. An entry stays `suppressed` until every shard has applied the change."""
 
     def __init__(
         self,

@@ -153,7 +153,7 @@ def test_a_new_source_escapes_neither_limits_nor_a_suspension(hub):
     key = ask(hub, f"{link}~dev", "CreateWriteKey", tenant="capped~dev", source="events")["key"]
     assert key["messages_per_second"] == key["operator_limit"] == 7
 
-    hub.run("erase", "capped", "--whole-tenant", "--suppress", "--yes")
+    hub.run("erase", "capped", "--whole-tenant", "--one-source", "--suppress", "--yes")
     assert "paused" in add(hub, link_for(hub, "capped", "--sources"), "capped", "new")
     assert tenants_of(hub, "capped") == ["capped", "capped~dev"]
 
@@ -183,8 +183,9 @@ def test_usage_limits_pauses_and_erasures_cover_all_sources_only_if_asked(hub):
     gates = hub.call("ListGates", destination="internal")["gates"]
     assert [gate["tenant"] for gate in gates] == ["shop", "shop~dev"]
 
-    said = hub.run("erase", "shop", "--key=ada", "--yes")
-    assert "leaves out 1 other source" in said and "(1 message," in said
+    assert "--one-source" in hub.run("erase", "shop", "--key=ada", "--yes", code=2)
+    assert erased("--key=ada", "--one-source") == {"shop": 1}
+    assert "shop~dev" in hub.run("erasure", "shop", "--key=ada")
     assert erased("--key=bob", "--customer") == {"shop": 1, "shop~dev": 1}
     assert erased("--whole-tenant", "--customer") == {"shop": 1, "shop~dev": 2}
     queues = hub.call("ListQueues", destination="internal", tenant="shop~stranger")["queues"]

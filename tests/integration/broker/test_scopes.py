@@ -421,7 +421,7 @@ FOR_LINKS = {  # decide for a new call after you have read what it answers
         GetTopology Lease LiftSuppressions ListDestinationStats ListErasures ListGates ListTenants ListTokens ParkDelivery PauseDelivery
         Produce PurgeDeadLetters PurgeMessages Receive RecordAttempts RemoveNode ResumeDelivery RevokeToken Send Settle SettleAndReceive
         SwapLoginState UndrainNode UnparkDelivery UpdateDestination UpdateDestinations UpdateRoute UpdateTenants ValidateDefinitions
-        ForgetTables ListLastSyncs RecordSync RecordTables ExchangeLoginCodes GetUsage GetWatermark SearchTenants WatchTopology""",  # noqa: E501
+        ForgetTables ListLastSyncs RecordScrub RecordSync RecordTables ExchangeLoginCodes GetUsage GetWatermark SearchTenants WatchTopology""",  # noqa: E501
 }
 
 

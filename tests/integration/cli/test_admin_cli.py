@@ -601,13 +601,16 @@ def test_users_and_tenants_are_erased(run: Run, node: str) -> None:
             producer.send_many([Record("crm", b"x", "acme", key) for key in ("ada", "ada", "bob")])
 
     def waiting() -> int:
-        return sum(one["messages"] for one in done(run("erase", "acme", "--dry-run", "-o", "json")))
+        return sum(
+            one["messages"]
+            for one in done(run("erase", "acme", "--whole-tenant", "--dry-run", "-o", "json"))
+        )
 
     send()
     golden(
         run("erase", "acme", "ada", "--dry-run")[1], r"would be erased: key 'ada'.*?\(2 messages, "
     )
-    code, _, err = run("erase", "acme", stdin="n\n")
+    code, _, err = run("erase", "acme", "--whole-tenant", stdin="n\n")
     assert code == 1 and golden(err, r"erase the whole .*?\(3 messages, ")
     assert run("erase", "acme", "", "--yes")[0] == 2 and waiting() == 3
 
@@ -625,12 +628,14 @@ def test_users_and_tenants_are_erased(run: Run, node: str) -> None:
 
     assert run("unsuppress", "acme", "ada")[0] == 0
     send()
-    assert done(run("erase", "acme", "--yes", "-o", "json"))[0]["messages"] == 5 and waiting() == 0
+    assert (
+        done(run("erase", "acme", "--whole-tenant", "--yes", "-o", "json"))[0]["messages"] == 5
+        and waiting() == 0
+    )
 
 
 def test_no_list_of_users_widens_to_the_tenant(run: Run, node: str, tmp_path) -> None:
-    """Only the released form does, and it warns. Ids are found as they were sent, and those that
-    match nothing are named."""
+    """Ids are found as they were sent, and those that match nothing are named."""
     long = "u" * 300
     keys = [
         "--yes",
@@ -685,7 +690,7 @@ def test_no_list_of_users_widens_to_the_tenant(run: Run, node: str, tmp_path) ->
     assert "warning: 1 key" in golden(err)
 
     code, _, err = run("erase", "lists", "--yes")
-    assert code == 0 and "--whole-tenant" in err and waiting() == 0
+    assert code == 2 and "--whole-tenant" in err and waiting() == 1
 
 
 def test_linked_ids_are_named_and_erased_on_request(run: Run, node: str) -> None:

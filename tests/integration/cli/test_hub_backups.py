@@ -192,14 +192,14 @@ def test_a_restore_from_a_bucket_ends_links_and_counts_the_newer_events(hub, buc
         assert (hub.directory / "var/lib/spillway/node.json").exists()
 
 
-def test_a_replay_says_that_the_timer_has_expired_events(hub):
+def test_a_replay_says_that_a_scrub_has_expired_events(hub):
     now_ms = int(time.time() * 1000)
     lines = [line(now_ms - days * 24 * HOUR_MS, days) for days in (400, 300)]
     asyncio.run(Archive(open_store(str(hub.archive))).write(lines))
     hub.run("destination", "apply", "history")
     replay = ("replay", "history", "acme", "--from", str(hub.archive), "--dry-run", "--since")
     assert "expired" not in hub.run(*replay, "500d")
-    assert "1 event expired" in hub.run_job("scrub")
+    assert "1 event expired" in hub.run("scrub", str(hub.archive), "--expire-after=365d")
     assert "have expired" in (said := hub.run(*replay, "500d")) and "1 event would" in said
     assert "expired" not in hub.run(*replay, "350d")
     assert "up to date" in hub.run("hub", "upgrade", "--root", str(hub.directory))

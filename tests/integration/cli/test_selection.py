@@ -122,6 +122,7 @@ def test_unsuppress_lifts_what_it_names(run, node):
         client.admin.erase_users("gone", "-y", suppress=True, wait=False)
         assert (
             run("unsuppress", "gone", "--key=")[0]
+            == run("unsuppress", "gone")[0]
             == run("unsuppress", "gone", "--key=a", "--whole-tenant")[0]
             == 2
         )
@@ -132,7 +133,6 @@ def test_unsuppress_lifts_what_it_names(run, node):
             not client.admin.erasures("gone")[0].suppressed
             and not client.admin.erasures("gone", "-y")[0].suppressed
         )
-        assert "--whole-tenant" in run("unsuppress", "gone")[2]
 
 
 @pytest.mark.parametrize(

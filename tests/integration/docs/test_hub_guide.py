@@ -322,8 +322,7 @@ def test_the_loader_works_and_check_misses_it(hub):
 
 def test_the_timers_are_wanted_and_their_jobs_work(hub):
     wanted = hub.unit("spillway.target.d/timers.conf")["Wants"].split()
-    assert wanted == [f"spillway-{job}.timer" for job in ("backup", "scrub", "expire")]
-    assert "0 events expired" in hub.run_job("scrub", prefix=prefix_for(hub, "scrub"))
+    assert wanted == [f"spillway-{job}.timer" for job in ("backup", "expire")]
     assert "files=0" in hub.run_job("expire", prefix=prefix_for(hub, "expire"))
     assert "/mnt/backups/spillway/hub-" in hub.run_job("backup")
 

@@ -16,10 +16,11 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
-from spillway.archive import archiver, bookmark, merging, objects, scrub
+from spillway.archive import archiver, bookmark, merging, objects, scrub, scrub_lease, scrubber
 from spillway.archive.archiver import Archiver
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
+from spillway.broker.services.admin import archives
 from spillway.client import Client, Producer, Record, ResourceExhausted, Unavailable
 from spillway.ingest import ingester
 from spillway.ingest.ingester import Ingester
@@ -206,11 +207,9 @@ class Scrubbing(Program):
             # A replay may have repeated one.
             while last and not all(one.erase_time for one in await _erasures(client)):
                 await asyncio.sleep(0.5)
-            await scrub.scrub(client.admin, Archive(world.store), report)
+            await scrubber.scrub_once(client.admin, Archive(world.store), report, None)
         except PASSING:
             return
-        finally:
-            world.counts["events scrubbed"] += report.events
         if report.damaged:
             raise Violation("archived", f"a scrub finds damage: {report.damaged}")
         self.finished = last
@@ -245,7 +244,16 @@ def underneath(world: ArchiveWorld) -> Iterator[None]:
         world.sending(records)
         return await send_many(self, records, **options)
 
+    scrub_object = scrub._scrub_object
+
+    async def counted(archive: Archive, download: Any, *others: Any) -> None:
+        report = others[2]
+        before = report.events
+        await scrub_object(archive, download, *others)
+        world.counts["events scrubbed"] += report.events - before
+
     with ExitStack() as stack:
+        stack.enter_context(patch.object(scrub, "_scrub_object", counted))
         stack.enter_context(patch.object(Producer, "send_many", announced))
         for module in [
             module
@@ -257,6 +265,10 @@ def underneath(world: ArchiveWorld) -> Iterator[None]:
                     stack.enter_context(patch.object(module, name, twin))
         stack.enter_context(patch.object(ingester, "Reader", partial(Member, world.kafka)))
         stack.enter_context(patch.object(archiver, "ERASURES_SECONDS", 3.0))
+        stack.enter_context(patch.object(archives, "SCRUB_LEASE_SECONDS", 18))
+        stack.enter_context(patch.object(scrub_lease, "EXTEND_SECONDS", 3.0))
+        stack.enter_context(patch.object(scrubber, "PAUSE_SECONDS_MIN", 2))
+        stack.enter_context(patch.object(scrubber, "PAUSE_FACTOR", 1))
         stack.enter_context(patch.object(objects, "BLOCK_BYTES", 500))
         stack.enter_context(patch.object(merging, "BATCH_EVENTS", 5))
         yield

@@ -48,7 +48,7 @@ async def test_an_old_erasure_of_the_tenant_that_is_listed_again_is_not_repeated
     await replay._repeat_erasures(
         [Entry("acme", "", 1000), Entry("acme", digest_of(b"acme", b"ada").hex(), RUNNING)], sent
     )
-    assert admin.mock_calls == [call.erase_users("acme", ["ada"], wait=False)]
+    assert admin.mock_calls == [call.erase_users("acme", ["ada"], wait=False, one_source=True)]
 
 
 @pytest.mark.parametrize(

@@ -179,6 +179,7 @@ def test_every_item_is_tested_and_documented():
         # test_catalog.py tests the last two.
         == {
             *WRONG,
+            "erased-sources",  # see test_check_erasures.py
             "certificates",
             "subscriptions",  # in test_subscriptions.py
             "oauth-mix-up",

@@ -86,7 +86,7 @@ def test_a_run_that_fails_can_be_repeated(init, root, command_line):
 def test_a_bucket_and_a_privileged_port_reach_the_units(init, root):
     assert init(URL, "--bucket", "s3://events/a%20b", "--web-listen", "127.0.0.1:443")[0] == 0
     units = root / "etc/systemd/system"
-    for program in ("archiver", "loader", "scrub"):
+    for program in ("archiver", "loader"):
         assert " s3://events/a%%20b " in (units / f"spillway-{program}.service").read_text()
     assert [
         path.name for path in units.glob("*.service") if "CAP_NET_BIND_SERVICE" in path.read_text()
@@ -98,9 +98,9 @@ def options_of(root, job):
     return next(line for line in lines if line.startswith("OPTIONS=")).removeprefix("OPTIONS=")
 
 
-def test_the_limits_reach_the_timers(init, root):
+def test_the_limits_reach_the_archiver_and_the_timer(init, root):
     assert init(URL, "--keep-archive", "90d", "--keep-tables", "forever")[0] == 0
-    assert (options_of(root, "scrub"), options_of(root, "expire")) == ("--expire-after 90d", "")
+    assert (options_of(root, "archiver"), options_of(root, "expire")) == ("--expire-after 90d", "")
 
 
 def test_an_upgrade_follows_the_operators_edits_and_sets_no_limit_by_itself(
@@ -108,19 +108,16 @@ def test_an_upgrade_follows_the_operators_edits_and_sets_no_limit_by_itself(
 ):
     assert init(URL)[0] == 0
     units = root / "etc/systemd/system"
-    for path in (*units.glob("spillway-scrub.*"), root / "etc/spillway/scrub.env"):
+    for path in (*units.glob("spillway-expire.*"), root / "etc/spillway/expire.env"):
         path.unlink()
-    (edit := units / "spillway-archiver.service.d/override.conf").parent.mkdir()
-    edit.write_text(
-        "[Service]\nExecStart=\nExecStart=/bin/spillway archive archive \\\n"
-        "  /mnt/events --address=127.0.0.1:9000 $OPTIONS\n"
-    )
+    (units / "spillway-scrub.timer").touch()
+    (root / "etc/spillway/loader.env").write_text("OPTIONS=--directory=/mnt/tables\n")
     before = contents(root)
-    code, _, said = command_line("hub", "upgrade", "--root", str(root), "--keep-tables", "1d")
-    assert code == 0 and "expire.env" in said and contents(root).items() > before.items()
-    scrub = (units / "spillway-scrub.service").read_text()
-    assert " scrub /mnt/events --address 127.0.0.1:9000 " in scrub
-    assert options_of(root, "scrub") == ""
+    code, _, said = command_line("hub", "upgrade", "--root", str(root), "--backup-to", "/mnt/b")
+    assert code == 0 and "backup.env" in said and contents(root).items() > before.items()
+    assert "spillway-scrub.timer" in said
+    assert " --directory /mnt/tables " in (units / "spillway-expire.service").read_text()
+    assert options_of(root, "expire") == ""
 
 
 def test_an_upgrade_needs_a_hub(root, command_line):

@@ -321,7 +321,7 @@ class Node:
         )
         self.backups = Backups(context, store, meta, shards)
         self.erasure_steps = Steps(context, meta, shards, breakers, leaders, links, self.settings)
-        self.erasures = Driver(context, shards, self.erasure_steps)
+        self.erasures = Driver(context, meta, shards, self.erasure_steps)
         self.erasure_feed = Feed(context, host, shards, members, leaders, links)
         self.move_steps = MoveSteps(context, shards, leaders, links)
         self.mover = Mover(context, meta, self.move_steps)

@@ -30,14 +30,15 @@ from spillway.cli.output.formatting import plural, size, subject
 from spillway.cli.output.printing import print_done, remark
 from spillway.cli.plugins import missing
 from spillway.client.programs.exit_codes import EXIT_FAILED
+from spillway.contract.limits import ARCHIVE_EXPIRY_SECONDS_MIN
 
 if TYPE_CHECKING:
     from spillway.archive.objects import Archive
     from spillway.client import Admin
 
 app = typer.Typer()
+WAITING = "waiting for another scrub to end; one that was killed counts for three more minutes"
 MAY_SKIP = "the mapping's filter or the tenant's filter may still skip them"
-EXPIRY_SECONDS_MIN = 86_400  # so that "6m", meant as months, does not empty an archive
 
 
 @dataclass(frozen=True)
@@ -85,23 +86,20 @@ async def scrub(
         typer.Option(
             parser=seconds,
             metavar="DURATION",
-            help=(
-                "Also delete all events older than this, such as 90d. Use it if lifecycle rules "
-                "expire your archive, because rewriting an object resets its age."
-            ),
+            help="Also delete all events older than this, such as 90d.",
         ),
     ] = None,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> int:
-    """Removes the events of erased users from an archive.
+    """Removes the events of erased users from an archive now.
 
-    Rewrites every object that contains such events. Replays skip these events even before you
-    scrub."""
+    Archivers do this by themselves, so you need it only for an archive that none writes to any
+    more, or if you cannot wait. It rewrites every object that contains such events."""
     if expire_after is not None and verify:
         raise typer.BadParameter("cannot be combined with --verify", param_hint="--expire-after")
-    if expire_after is not None and expire_after < EXPIRY_SECONDS_MIN:
+    if expire_after is not None and expire_after < ARCHIVE_EXPIRY_SECONDS_MIN:
         raise typer.BadParameter(
             "must be at least 1d; write months as days, such as 180d",
             param_hint="--expire-after",
@@ -109,6 +107,7 @@ async def scrub(
 
     async with opened_archive(store, "STORE") as archive:
         from spillway.archive import scrub as scrubbing
+        from spillway.archive.scrubber import scrub_once
         from spillway.system.stores import Bucket
 
         report = scrubbing.Report()
@@ -119,13 +118,14 @@ async def scrub(
                 await scrubbing.verify(archive, report)
             else:
                 async with connect(connection) as client:
-                    before_ms = (
-                        int((datetime.now(UTC).timestamp() - expire_after) * 1000)
-                        if expire_after
-                        else 0
+                    await scrub_once(
+                        client.admin,
+                        archive,
+                        report,
+                        expire_after,
+                        dry_run=dry_run,
+                        on_wait=lambda: remark(WAITING),
                     )
-                    oldest_left_ms = await scrubbing.expire(archive, before_ms, report, dry_run)
-                    await scrubbing.scrub(client.admin, archive, report, dry_run, oldest_left_ms)
         for damage in (*report.damaged, *report.unread):
             remark(f"spillway: {damage}")
         if report.unread and not verify:
@@ -136,8 +136,7 @@ async def scrub(
         if report.rewritten and not expire_after and isinstance(archive.store, Bucket):
             remark(
                 "warning: rewriting an object resets its age for the bucket's lifecycle rules. If "
-                "those rules expire events, pass the same retention period to every scrub with "
-                "--expire-after"
+                "those rules expire events, give the archivers the same period with --expire-after"
             )
         if report.doubtful:
             # An erasure of "acme" covers "acme#2" only if the destination allows additional
@@ -151,9 +150,9 @@ async def scrub(
             )
         if report.unfinished:
             remark(
-                f"warning: {plural(report.unfinished, 'erasure')} did not finish at least "
+                f"{plural(report.unfinished, 'erasure')} did not finish at least "
                 f"{scrubbing.LATE_MS // 1000} s ago, so an archiver may still write erased events; "
-                "run this command again later"
+                "the next scrub removes those"
             )
         if verify:
             done = f"{plural(report.events, 'event')} read in {plural(report.objects, 'object')}"

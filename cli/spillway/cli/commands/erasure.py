@@ -2,15 +2,15 @@
 
 `erase` works out which users or tenants are meant. It makes a dry run, to warn where the erasure
 may do less than expected, and then asks the nodes to erase. `erasure` shows the progress, including
-that of warehouses, which follow later. `unsuppress` accepts an erased user's events again.
+that of archives and warehouses, which follow later. `unsuppress` accepts an erased user's events
+again.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypedDict
 
 import typer
 from spillway.cli.frame.running import admin_of, command, confirm_or_exit
@@ -26,7 +26,12 @@ from spillway.cli.options.shared import (
 from spillway.cli.output.formatting import plural, when
 from spillway.cli.output.json_values import plain
 from spillway.cli.output.printing import print_done, print_json, print_list, remark, say
-from spillway.cli.output.remains import fail_if_unapplied, remains_lines, show_remains
+from spillway.cli.output.remains import (
+    fail_if_unapplied,
+    fail_if_unfinished,
+    remains_lines,
+    show_remains,
+)
 from spillway.contract.text import printable
 
 if TYPE_CHECKING:
@@ -36,7 +41,6 @@ LINKED_MAX = 100  # ids for each user; more are hardly one person's
 # The timeout of a dry run that is made only for its warnings. It needs every shard, and must not
 # hold up the erasure, which can be recorded without them.
 LOOK_SECONDS = 20.0
-SOURCES_SECONDS = 3.0  # likewise, for the list of a customer's sources
 
 Tenant = Annotated[str, typer.Argument(help="The tenant.", metavar="TENANT")]
 Words = Annotated[
@@ -78,20 +82,40 @@ Whole = Annotated[
     bool,
     typer.Option("--whole-tenant", help="Select the entire tenant instead of individual users."),
 ]
-
+OneSource = Annotated[
+    bool,
+    typer.Option(
+        "--one-source", help="Apply only to TENANT, even if it is a customer with other sources."
+    ),
+]
+WaitUntilFinished = Annotated[
+    bool,
+    typer.Option(
+        "--wait-until-finished",
+        help=(
+            "Also wait until archives and warehouses have applied the erasure, for up to two days. "
+            "Exit with 1 if one of them cannot apply it."
+        ),
+    ),
+]
 WaitForWarehouses = Annotated[
     bool,
     typer.Option(
         "--wait-for-warehouses",
-        help=(
-            "Also wait until loaders have applied the erasure, for up to two hours. Exit with 1 if "
-            "a warehouse cannot apply it."
-        ),
+        help="Like --wait-until-finished, but only for warehouses, and for up to two hours.",
     ),
 ]
 
 Users = dict[str, list[str]]
 """Maps each user id to the ordering keys under which its messages may be stored."""
+
+
+class Sources(TypedDict):
+    """Says which of a customer's sources a command means, as arguments for `Admin`."""
+
+    by_customer: bool
+    one_source: bool
+
 
 app = typer.Typer()
 
@@ -113,6 +137,7 @@ async def erase(
     column: Column = None,
     whole_tenant: Whole = False,
     by_customer: ByCustomer = False,
+    one_source: OneSource = False,
     linked: Annotated[
         bool,
         typer.Option(
@@ -134,6 +159,7 @@ async def erase(
             help="Return as soon as the erasure is recorded, without waiting for it to finish.",
         ),
     ] = False,
+    wait_until_finished: WaitUntilFinished = False,
     wait_for_warehouses: WaitForWarehouses = False,
     dry_run: DryRun = False,
     yes: Yes = False,
@@ -143,12 +169,12 @@ async def erase(
     """Erases users, or a whole tenant, from all destinations.
 
     Deletes their queued messages, dead letters, retained messages and recorded attempts. Erasing a
-    tenant also deletes its settings, and the tables that the hub hosts for it. Warehouses follow
-    later, and the command names each that still has rows. This cannot be undone."""
-    if wait_for_warehouses and no_wait:
-        raise typer.BadParameter(
-            "cannot be combined with --no-wait", param_hint="--wait-for-warehouses"
-        )
+    tenant also deletes its settings, and the tables that the hub hosts for it. Archives and
+    warehouses follow later, and the command names each that has yet to. If the customer has several
+    sources, choose with --customer or --one-source. This cannot be undone."""
+    if no_wait and (wait_until_finished or wait_for_warehouses):
+        flag = "--wait-until-finished" if wait_until_finished else "--wait-for-warehouses"
+        raise typer.BadParameter("cannot be combined with --no-wait", param_hint=flag)
     if linked and not (words or key or file):
         raise typer.BadParameter(
             "needs at least one user; give --key=ID or --file", param_hint="--linked"
@@ -165,47 +191,44 @@ async def erase(
             "--yes",
             param_hint="--file",
         )
-    users = _users(words, key, file, column, whole_tenant, warns=True)
+    users = _users(words, key, file, column, whole_tenant)
+    sources = _sources(by_customer, one_source)
 
     async with admin_of(connection) as admin:
 
         async def call(**options: bool) -> list[Erasure]:
             if users is not None:
                 keys = _keys(users)
-                return await admin.erase_users(tenant, keys, by_customer=by_customer, **options)
+                return await admin.erase_users(tenant, keys, **sources, **options)
             if by_customer:
                 return await admin.erase_customer(tenant, **options)
-            return [await admin.erase_tenant(tenant, **options)]
+            return [await admin.erase_tenant(tenant, one_source=one_source, **options)]
 
         if users == {}:
             _print([], "nothing was erased: the list of users is empty", output)
             return
         if users and linked:
-            preview = await _with_linked(admin, tenant, users)
+            preview = await _with_linked(admin, tenant, users, sources)
         elif dry_run or not yes:
             preview = await call(dry_run=True)
         else:
-            preview = (
-                await _preview(admin, tenant, users, by_customer) if users and not no_wait else []
-            )
+            preview = await _preview(admin, tenant, users, sources) if users and not no_wait else []
         _warn(users, preview)
-        if not by_customer:
-            await _warn_of_other_sources(admin, tenant)
 
         who = _describe_erased(tenant, users, by_customer)
         if dry_run:
             _print(preview, f"would be erased: {who} ({_counts(preview)})", output)
-            show_remains(preview, "then, rows would remain in", output)
+            show_remains(preview, "would then remain", output)
             return
         if not yes:
-            for line in remains_lines(preview, "then, rows would remain in"):
+            for line in remains_lines(preview, "would then remain"):
                 remark(line)
             confirm_or_exit(f"erase {who} ({_counts(preview)}) permanently?", yes=False)
         found = await call(suppress=suppress, wait=not no_wait)
         if not preview and not no_wait:
             _warn(users, found)
-        if wait_for_warehouses:
-            found = await _wait_for_warehouses(admin, tenant, users, by_customer)
+        if wait_until_finished or wait_for_warehouses:
+            found = await _wait(admin, tenant, users, sources, wait_until_finished)
         suppression_note = (
             "; future messages will be dropped"
             if all(erasure.suppressed for erasure in found)
@@ -214,12 +237,11 @@ async def erase(
         _print(
             found,
             (f"erasing {who}" if no_wait else f"erased {who} ({_counts(found)})")
-            + suppression_note,
+            + suppression_note
+            + "; the erasure is not finished yet" * any(map(_is_unfinished, found)),
             output,
         )
-        show_remains(found, "rows may remain in", output)
-        if wait_for_warehouses:
-            fail_if_unapplied(found)
+        _end_with_remains(found, output, wait_until_finished, wait_for_warehouses)
 
 
 @command(
@@ -234,29 +256,31 @@ async def erasure(
     column: Column = None,
     whole_tenant: Whole = False,
     by_customer: ByCustomer = False,
+    one_source: OneSource = False,
+    wait_until_finished: WaitUntilFinished = False,
     wait_for_warehouses: WaitForWarehouses = False,
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
     """Shows an erasure's progress, and where data remains.
 
-    Names the warehouses that have not applied it. Also shows whether the users or the tenant are
-    suppressed."""
-    users = _users(words, key, file, column, whole_tenant, warns=False)
+    It is "unfinished" while an archive or a warehouse has not applied it, and the command names
+    those. It covers all the sources of a customer, unless you add --one-source. It also shows
+    whether the users or the tenant are suppressed."""
+    users = _users(words, key, file, column, whole_tenant)
+    sources = _sources(by_customer, one_source)
 
     async with admin_of(connection) as admin:
-        if wait_for_warehouses:
-            found = await _wait_for_warehouses(admin, tenant, users, by_customer)
+        if wait_until_finished or wait_for_warehouses:
+            found = await _wait(admin, tenant, users, sources, wait_until_finished)
         else:
-            found = await admin.erasures(
-                tenant, None if users is None else _keys(users), by_customer=by_customer
-            )
+            found = await admin.erasures(tenant, None if users is None else _keys(users), **sources)
+        has_sources = by_customer or any(erasure.tenant != tenant for erasure in found)
         rows = (
             (
-                *[erasure.tenant] * by_customer,
+                *[erasure.tenant] * has_sources,
                 erasure.key or "(all)",
-                erasure.state.name.lower()
-                + (", except in warehouses" if _is_partial(erasure) else ""),
+                "unfinished" if _is_unfinished(erasure) else erasure.state.name.lower(),
                 "yes" if erasure.suppressed else "no",
                 when(erasure.request_time),
                 when(erasure.erase_time),
@@ -265,10 +289,8 @@ async def erasure(
             for erasure in found
         )
         columns = ("key", "state", "suppressed", "requested", "erased", "removed")
-        print_list(found, output, ("tenant",) * by_customer + columns, rows)
-        show_remains(found, "rows may remain in", output)
-        if wait_for_warehouses:
-            fail_if_unapplied(found)
+        print_list(found, output, ("tenant",) * has_sources + columns, rows)
+        _end_with_remains(found, output, wait_until_finished, wait_for_warehouses)
 
 
 @command(app, examples=("spillway unsuppress acme --key=user-1",))
@@ -280,15 +302,17 @@ async def unsuppress(
     column: Column = None,
     whole_tenant: Whole = False,
     by_customer: ByCustomer = False,
+    one_source: OneSource = False,
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
     """Accepts messages again after `erase --suppress`. Succeeds even if nothing was suppressed."""
-    users = _users(words, key, file, column, whole_tenant, warns=True)
+    users = _users(words, key, file, column, whole_tenant)
+    sources = _sources(by_customer, one_source)
 
     async with admin_of(connection) as admin:
         found = await admin.lift_suppressions(
-            tenant, None if users is None else _keys(users), by_customer=by_customer
+            tenant, None if users is None else _keys(users), **sources
         )
         _print(found, f"not suppressed: {_describe_erased(tenant, users, by_customer)}", output)
 
@@ -316,15 +340,34 @@ async def forget_tables(
     print_done(sentence or nothing, output, locations=list(locations))
 
 
-async def _wait_for_warehouses(
-    admin: Admin, tenant: str, users: Users | None, by_customer: bool
+async def _wait(
+    admin: Admin, tenant: str, users: Users | None, sources: Sources, until_finished: bool
 ) -> list[Erasure]:
-    keys = None if users is None else _keys(users)
-    return await admin.wait_for_warehouses(tenant, keys, by_customer=by_customer)
+    wait = admin.wait_until_finished if until_finished else admin.wait_for_warehouses
+    return await wait(tenant, None if users is None else _keys(users), **sources)
 
 
-def _is_partial(erasure: Erasure) -> bool:
-    return erasure.state.name == "ERASED" and bool(erasure.warehouses)
+def _end_with_remains(
+    found: list[Erasure], output: Output, wait_until_finished: bool, wait_for_warehouses: bool
+) -> None:
+    """Names the stores that have yet to follow, and exits with 1 if the command waited in vain."""
+    show_remains(found, "may remain", output)
+    if wait_until_finished:
+        fail_if_unfinished(found)
+    elif wait_for_warehouses:
+        fail_if_unapplied(found)
+
+
+def _is_unfinished(erasure: Erasure) -> bool:
+    """Returns whether the cluster has erased, and some other store has yet to."""
+    has_remains = bool(erasure.archives or erasure.warehouses)
+    return erasure.state.name == "ERASED" and has_remains and not erasure.finished
+
+
+def _sources(by_customer: bool, one_source: bool) -> Sources:
+    if by_customer and one_source:
+        raise typer.BadParameter("cannot be combined with --customer", param_hint="--one-source")
+    return Sources(by_customer=by_customer, one_source=one_source)
 
 
 def _users(
@@ -333,7 +376,6 @@ def _users(
     files: list[str] | None,
     column: str | None,
     whole_tenant: bool,
-    warns: bool,
 ) -> Users | None:
     """Returns whom a command means; None for the whole tenant. Raises BadParameter."""
     from spillway.cli.input.id_lists import read_ids
@@ -343,15 +385,16 @@ def _users(
     if column is not None and not files:
         raise typer.BadParameter("needs --file", param_hint="--column")
     if not (words or ids or files):
-        if warns and not whole_tenant:
-            remark(
-                "spillway: warning: no user was given, so this applies to the whole tenant. Make "
-                "that explicit with --whole-tenant, or select users with --key=ID or --file"
+        # A script's variable may be unset, and `xargs` may get no input.
+        if not whole_tenant:
+            raise typer.BadParameter(
+                "no user was given; name users with --key=ID or --file, or add --whole-tenant",
+                param_hint="--key",
             )
         return None
     if whole_tenant:
         raise typer.BadParameter("cannot be combined with user ids", param_hint="--whole-tenant")
-    if "" in (ids or ()):
+    if "" in (*(words or ()), *(ids or ())):
         raise typer.BadParameter("cannot be empty; give a user id", param_hint="--key")
 
     users = {word: [word] for word in words or ()} | {
@@ -371,7 +414,7 @@ def _keys(users: Users) -> list[str]:
     return list(dict.fromkeys(key for keys in users.values() for key in keys))
 
 
-async def _preview(admin: Admin, tenant: str, users: Users, by_customer: bool) -> list[Erasure]:
+async def _preview(admin: Admin, tenant: str, users: Users, sources: Sources) -> list[Erasure]:
     """Makes a dry run if the cluster can, to find linked ids. That must come first, because the
     erasure removes the events that link them."""
     import asyncio
@@ -380,15 +423,13 @@ async def _preview(admin: Admin, tenant: str, users: Users, by_customer: bool) -
 
     try:
         async with asyncio.timeout(LOOK_SECONDS * (1 + len(users) / 1000)):
-            return await admin.erase_users(
-                tenant, _keys(users), dry_run=True, by_customer=by_customer
-            )
+            return await admin.erase_users(tenant, _keys(users), dry_run=True, **sources)
     except (Unavailable, TimeoutError):
         remark("spillway: warning: the search for linked ids did not finish; continuing without it")
         return []
 
 
-async def _with_linked(admin: Admin, tenant: str, users: Users) -> list[Erasure]:
+async def _with_linked(admin: Admin, tenant: str, users: Users, sources: Sources) -> list[Erasure]:
     """Adds to `users` the keys that identify and alias events link to them, directly or through
     other keys. Returns a dry run for all of them. Raises InvalidArgument.
 
@@ -401,7 +442,9 @@ async def _with_linked(admin: Admin, tenant: str, users: Users) -> list[Erasure]
     links: dict[str, str | None] = dict.fromkeys(_keys(users))
     keys = list(links)
     while keys:
-        previews = zip(keys, await admin.erase_users(tenant, keys, dry_run=True), strict=True)
+        previews = zip(
+            keys, await admin.erase_users(tenant, keys, dry_run=True, **sources), strict=True
+        )
         keys = []  # for the next round
         for key, erasure in previews:
             if links[key] is not None:
@@ -414,7 +457,7 @@ async def _with_linked(admin: Admin, tenant: str, users: Users) -> list[Erasure]
                 remark(f"including {key!r}, which is linked to {links[key]!r}")
                 users[key] = [key]
             found.append(
-                (await admin.erase_users(tenant, key, dry_run=True))[0]
+                (await admin.erase_users(tenant, key, dry_run=True, **sources))[0]
                 if erasure.more_linked_keys
                 else erasure
             )
@@ -455,20 +498,6 @@ def _warn(users: Users | None, found: list[Erasure]) -> None:
                 f"spillway: warning: identify or alias events link {erasure.key!r} to "
                 f"{_quoted(left)}{' and more' if erasure.more_linked_keys else ''}. The events of "
                 "those ids remain unless you erase them too, for example with --linked"
-            )
-
-
-async def _warn_of_other_sources(admin: Admin, tenant: str) -> None:
-    """Warns if the tenant is a customer with further sources, because a deletion request is usually
-    meant for all of them. A failure to find out must not hold up the erasure."""
-    from spillway.client.errors import SpillwayError
-
-    with contextlib.suppress(SpillwayError):
-        sources = await admin.list_sources(tenant, removed=True, timeout=SOURCES_SECONDS)
-        if others := sources[1:]:  # the first is the tenant itself
-            remark(
-                f"spillway: warning: this leaves out {plural(len(others), 'other source')} of "
-                f"{tenant!r}; add --customer to cover all"
             )
 
 

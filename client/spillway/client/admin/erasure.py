@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 import grpc
 from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, IgnoreIfUnsupported
@@ -21,23 +21,33 @@ from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedEras
 from spillway.client.net.retry import Backoff
 from spillway.contract.hashing import is_name, where_stored
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
+from spillway.v1 import archives_pb2, warehouse_tables_pb2
 from spillway.v1 import erasure_pb2 as pb
-from spillway.v1 import warehouse_tables_pb2
 
 ERASE_TIMEOUT_SECONDS = 600.0
 ERASURE_CALL_SECONDS = 30.0  # for a single call to reach any node
 WAREHOUSES_TIMEOUT_SECONDS = 7200.0  # a sync of Parquet tables may begin late, and take long
+FINISH_TIMEOUT_SECONDS = 172_800.0  # the scrubs of a large archive are a day apart, and take long
 _STATES = {
     pb.ERASURE_STATE_UNSPECIFIED: ErasureState.NONE,
     pb.ERASURE_STATE_ERASED: ErasureState.ERASED,
 }
 
 
+class _Sources(NamedTuple):
+    """Says which tenants a method is about."""
+
+    tenants: list[str]
+    are_chosen: bool = True  # otherwise the node looks for other sources of the customer
+
+
 class ErasureCalls(CustomerSourceCalls):
     """The part of `Admin` that erases data. A user is a key of a tenant, in all destinations.
 
     With `by_customer`, a method applies to all the sources of the customer `tenant`, including
-    removed ones, and returns the erasures of one source after the other.
+    removed ones, and returns the erasures of one source after the other. With `one_source`, it
+    applies only to the tenant itself. If the customer has other sources, a change without either
+    raises InvalidArgument, and a read covers all.
     """
 
     async def erase_users(
@@ -49,6 +59,7 @@ class ErasureCalls(CustomerSourceCalls):
         dry_run: bool = False,
         wait: bool = True,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = ERASE_TIMEOUT_SECONDS,
     ) -> list[Erasure]:
         """Removes the messages, dead letters, retained messages and attempts of users, and returns
@@ -56,12 +67,13 @@ class ErasureCalls(CustomerSourceCalls):
 
         With `suppress`, their future messages are accepted and dropped. `dry_run` only counts. With
         `wait`, returns when all are ERASED; if that takes longer than `timeout`, raises
-        Unavailable, and the cluster goes on erasing. Warehouses follow later; see
-        `wait_for_warehouses`. With `by_customer`, erases them in all the customer's sources.
+        Unavailable, and the cluster goes on erasing. Archives and warehouses follow later; see
+        `wait_until_finished`. If the tenant is a customer with other sources, set `by_customer` to
+        erase the users in all of them, or `one_source` to erase them only in this tenant.
         """
         listed = _checked_keys(keys)
-        tenants = await self._tenants_of(tenant, by_customer=by_customer)
-        return await self._erase(tenants, listed, suppress, dry_run, wait, timeout)
+        sources = await self._sources_of(tenant, by_customer, one_source)
+        return await self._erase(sources, listed, suppress, dry_run, wait, timeout)
 
     async def erase_tenant(
         self,
@@ -70,12 +82,15 @@ class ErasureCalls(CustomerSourceCalls):
         suppress: bool = False,
         dry_run: bool = False,
         wait: bool = True,
+        one_source: bool = False,
         timeout: float = ERASE_TIMEOUT_SECONDS,
     ) -> Erasure:
         """Does what `erase_users` does for all of a tenant's messages. Also removes its settings,
         subscriptions and additional endpoints, and has loaders delete the tables that the hub
-        hosts for it. `Erasure.warehouses` names the tables that remain."""
-        return (await self._erase([tenant], None, suppress, dry_run, wait, timeout))[0]
+        hosts for it. `Erasure.warehouses` names the tables that remain. If the tenant is a customer
+        with other sources, call `erase_customer`, or set `one_source`."""
+        sources = _Sources([tenant], one_source)
+        return (await self._erase(sources, None, suppress, dry_run, wait, timeout))[0]
 
     async def erase_customer(
         self,
@@ -89,10 +104,10 @@ class ErasureCalls(CustomerSourceCalls):
         """Does what `erase_tenant` does for each of a customer's sources, including removed ones.
         If it fails, call it again."""
         tenants = await self._tenants_of(customer, by_customer=True)
-        found = await self._erase(tenants, None, suppress, dry_run, wait, timeout)
+        found = await self._erase(_Sources(tenants), None, suppress, dry_run, wait, timeout)
         # Until the erasure revoked its portal links, the customer could still add sources.
         if later := sorted({*await self._tenants_of(customer, by_customer=True)} - {*tenants}):
-            found += await self._erase(later, None, suppress, dry_run, wait, timeout)
+            found += await self._erase(_Sources(later), None, suppress, dry_run, wait, timeout)
         return found
 
     async def erasures(
@@ -101,15 +116,32 @@ class ErasureCalls(CustomerSourceCalls):
         keys: str | Iterable[str] | None = None,
         *,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = ERASURE_CALL_SECONDS,
     ) -> list[Erasure]:
         """Returns the progress of each user's latest erasure. Without `keys`, returns the progress
         of the whole tenant's erasure."""
         listed = None if keys is None else _checked_keys(keys)
-        return await for_each(
-            await self._tenants_of(tenant, by_customer=by_customer),
-            lambda name: self._for_all("GetErasures", name, listed, timeout),
-        )
+        sources = await self._sources_of(tenant, by_customer, one_source)
+        return await self._in_each("GetErasures", sources, listed, timeout)
+
+    async def wait_until_finished(
+        self,
+        tenant: str,
+        keys: str | Iterable[str] | None = None,
+        *,
+        by_customer: bool = False,
+        one_source: bool = False,
+        timeout: float = FINISH_TIMEOUT_SECONDS,
+    ) -> list[Erasure]:
+        """Works like `erasures`, but first waits until each erasure has ended and none of its
+        archives and warehouses is `in_progress`. Check `Erasure.finished`, which is false if one of
+        them cannot apply it.
+
+        Raises Unavailable after `timeout`.
+        """
+        sources = await self._sources_of(tenant, by_customer, one_source)
+        return await self._wait(sources, keys, _is_at_rest, timeout)
 
     async def wait_for_warehouses(
         self,
@@ -117,18 +149,12 @@ class ErasureCalls(CustomerSourceCalls):
         keys: str | Iterable[str] | None = None,
         *,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = WAREHOUSES_TIMEOUT_SECONDS,
     ) -> list[Erasure]:
-        """Works like `erasures`, but first waits until each erasure has ended and none of its
-        warehouses is `in_progress`. Check `Erasure.warehouses` for those that cannot apply it.
-
-        Raises Unavailable after `timeout`.
-        """
-        deadline = asyncio.get_running_loop().time() + timeout
-        found = await self.erasures(
-            tenant, keys, by_customer=by_customer, timeout=min(timeout, ERASURE_CALL_SECONDS)
-        )
-        return await self._until(found, _has_finished, deadline)
+        """Works like `wait_until_finished`, but does not wait for archives."""
+        sources = await self._sources_of(tenant, by_customer, one_source)
+        return await self._wait(sources, keys, _are_warehouses_at_rest, timeout)
 
     async def forget_tables(
         self, destination: str, tenant: str, *, timeout: float = ERASURE_CALL_SECONDS
@@ -161,6 +187,15 @@ class ErasureCalls(CustomerSourceCalls):
 
         await self._at_any_node(at_node, timeout)
 
+    async def record_scrub(
+        self, request: archives_pb2.RecordScrubRequest, timeout: float
+    ) -> archives_pb2.RecordScrubResponse:
+        """Takes, extends or returns the lease of a scrub. For the archiver."""
+        with IgnoreIfUnsupported():
+            response: archives_pb2.RecordScrubResponse = await self._call(request, timeout)
+            return response
+        return archives_pb2.RecordScrubResponse()
+
     async def list_erasures(
         self, cursor: str = "", *, timeout: float = ERASURE_CALL_SECONDS
     ) -> ErasurePage:
@@ -190,6 +225,7 @@ class ErasureCalls(CustomerSourceCalls):
         keys: str | Iterable[str] | None = None,
         *,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = ERASE_TIMEOUT_SECONDS,
     ) -> list[Erasure]:
         """Stops dropping the new messages of suppressed users. Without `keys`, lifts the
@@ -198,15 +234,34 @@ class ErasureCalls(CustomerSourceCalls):
         deadline = asyncio.get_running_loop().time() + timeout
         listed = None if keys is None else _checked_keys(keys)
         seconds = min(timeout, ERASURE_CALL_SECONDS)
-        found = await for_each(
-            await self._tenants_of(tenant, by_customer=by_customer),
-            lambda name: self._for_all("LiftSuppressions", name, listed, seconds),
-        )
+        sources = await self._sources_of(tenant, by_customer, one_source)
+        found = await self._in_each("LiftSuppressions", sources, listed, seconds)
         return await self._until(found, lambda erasure: not erasure.suppressed, deadline)
+
+    async def _sources_of(self, tenant: str, by_customer: bool, one_source: bool) -> _Sources:
+        """The request's field `by_customer` is not used, because a call for each source has no
+        limit on their number, and also works during an upgrade."""
+        if by_customer and one_source:
+            raise InvalidArgument("one_source", "cannot be combined with by_customer")
+        tenants = await self._tenants_of(tenant, by_customer=by_customer)
+        return _Sources(tenants, by_customer or one_source)
+
+    async def _wait(
+        self,
+        sources: _Sources,
+        keys: str | Iterable[str] | None,
+        done: Callable[[Erasure], bool],
+        timeout: float,
+    ) -> list[Erasure]:
+        deadline = asyncio.get_running_loop().time() + timeout
+        listed = None if keys is None else _checked_keys(keys)
+        seconds = min(timeout, ERASURE_CALL_SECONDS)
+        found = await self._in_each("GetErasures", sources, listed, seconds)
+        return await self._until(found, done, deadline)
 
     async def _erase(
         self,
-        tenants: list[str],
+        sources: _Sources,
         keys: list[str] | None,
         suppress: bool,
         dry_run: bool,
@@ -220,16 +275,9 @@ class ErasureCalls(CustomerSourceCalls):
             # Counting gets the whole long timeout, so a short call first shows whether any node can
             # be reached. Its PermissionDenied would name a scope that is not enough to erase.
             with contextlib.suppress(PermissionDenied):
-                await self._for_all("GetErasures", tenants[0], None, seconds)
-            return await for_each(
-                tenants,
-                lambda name: self._for_all(
-                    "Erase", name, keys, timeout, attempt_seconds_max=timeout, validate_only=True
-                ),
-            )
-        found = await for_each(
-            tenants, lambda name: self._for_all("Erase", name, keys, seconds, suppress=suppress)
-        )
+                await self._in_each("GetErasures", _Sources(sources.tenants[:1]), None, seconds)
+            return await self._in_each("Erase", sources, keys, timeout, timeout, validate_only=True)
+        found = await self._in_each("Erase", sources, keys, seconds, suppress=suppress)
         return await self._until(
             found, lambda erasure: not wait or erasure.state is not ErasureState.ERASING, deadline
         )
@@ -253,24 +301,24 @@ class ErasureCalls(CustomerSourceCalls):
                 positions = list(group)
                 keys = [key for i in positions if (key := found[i].key) is not None]
                 seconds = deadline - loop.time()
-                latest = await self._for_all("GetErasures", tenant, keys or None, seconds)
+                latest = await self._in_each(
+                    "GetErasures", _Sources([tenant]), keys or None, seconds
+                )
                 for i, erasure in zip(positions, latest, strict=True):
                     found[i] = erasure
         return found
 
-    async def _for_all(
+    async def _in_each(
         self,
         method: str,
-        tenant: str,
+        sources: _Sources,
         keys: list[str] | None,
         timeout: float,
         attempt_seconds_max: float = ATTEMPT_SECONDS_MAX,
         **fields: bool,
     ) -> list[Erasure]:
-        """Calls the RPC `method` for some users of a tenant, in as many requests as their keys
-        need. Without `keys`, calls it once for the whole tenant."""
-        if not isinstance(tenant, str):
-            raise wrong_type("tenant", tenant, "a str")
+        """Calls the RPC `method` for some users of each tenant, in as many requests as their keys
+        need. Without `keys`, calls it once for each whole tenant."""
         calls = (
             [[]]
             if keys is None
@@ -279,22 +327,37 @@ class ErasureCalls(CustomerSourceCalls):
                 for i in range(0, len(keys), ERASURES_PER_REQUEST_MAX)
             ]
         )
-        requests = (
-            getattr(pb, f"{method}Request")(
-                tenant=tenant, keys=chunk, whole_tenant=keys is None, **fields
+
+        async def in_one(tenant: str) -> list[Erasure]:
+            if not isinstance(tenant, str):
+                raise wrong_type("tenant", tenant, "a str")
+            requests = (
+                getattr(pb, f"{method}Request")(
+                    tenant=tenant,
+                    keys=chunk,
+                    whole_tenant=keys is None,
+                    one_source=sources.are_chosen,
+                    **fields,
+                )
+                for chunk in calls
             )
-            for chunk in calls
-        )
-        return [
-            _erasure(tenant, reported)
-            for request in requests
-            for reported in (await self._call(request, timeout, attempt_seconds_max)).erasures
-        ]
+            return [
+                _erasure(reported.tenant or tenant, reported)
+                for request in requests
+                for reported in (await self._call(request, timeout, attempt_seconds_max)).erasures
+            ]
+
+        return await for_each(sources.tenants, in_one)
 
 
-def _has_finished(erasure: Erasure) -> bool:
+def _are_warehouses_at_rest(erasure: Erasure) -> bool:
     in_progress = any(warehouse.in_progress for warehouse in erasure.warehouses)
     return erasure.state is not ErasureState.ERASING and not in_progress
+
+
+def _is_at_rest(erasure: Erasure) -> bool:
+    in_progress = any(archive.in_progress for archive in erasure.archives)
+    return _are_warehouses_at_rest(erasure) and not in_progress
 
 
 def _checked_keys(keys: str | Iterable[str]) -> list[str]:

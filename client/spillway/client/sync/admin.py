@@ -19,6 +19,7 @@ from spillway.client.admin.customer_sources import CHANGE_TIMEOUT_SECONDS
 from spillway.client.admin.erasure import (
     ERASE_TIMEOUT_SECONDS,
     ERASURE_CALL_SECONDS,
+    FINISH_TIMEOUT_SECONDS,
     WAREHOUSES_TIMEOUT_SECONDS,
 )
 from spillway.client.admin.overview import SEARCH_TIMEOUT_SECONDS, SUMMARY_TIMEOUT_SECONDS
@@ -678,6 +679,7 @@ class Admin:
         dry_run: bool = False,
         wait: bool = True,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = ERASE_TIMEOUT_SECONDS,
     ) -> list[Erasure]:
         """Removes the messages, dead letters, retained messages and attempts of users, and returns
@@ -685,8 +687,9 @@ class Admin:
 
         With `suppress`, their future messages are accepted and dropped. `dry_run` only counts. With
         `wait`, returns when all are ERASED; if that takes longer than `timeout`, raises
-        Unavailable, and the cluster goes on erasing. Warehouses follow later; see
-        `wait_for_warehouses`. With `by_customer`, erases them in all the customer's sources."""
+        Unavailable, and the cluster goes on erasing. Archives and warehouses follow later; see
+        `wait_until_finished`. If the tenant is a customer with other sources, set `by_customer` to
+        erase the users in all of them, or `one_source` to erase them only in this tenant."""
         return self._loop.run(
             self._admin.erase_users(
                 tenant,
@@ -695,6 +698,7 @@ class Admin:
                 dry_run=dry_run,
                 wait=wait,
                 by_customer=by_customer,
+                one_source=one_source,
                 timeout=timeout,
             )
         )
@@ -706,14 +710,21 @@ class Admin:
         suppress: bool = False,
         dry_run: bool = False,
         wait: bool = True,
+        one_source: bool = False,
         timeout: float = ERASE_TIMEOUT_SECONDS,
     ) -> Erasure:
         """Does what `erase_users` does for all of a tenant's messages. Also removes its settings,
         subscriptions and additional endpoints, and has loaders delete the tables that the hub hosts
-        for it. `Erasure.warehouses` names the tables that remain."""
+        for it. `Erasure.warehouses` names the tables that remain. If the tenant is a customer with
+        other sources, call `erase_customer`, or set `one_source`."""
         return self._loop.run(
             self._admin.erase_tenant(
-                tenant, suppress=suppress, dry_run=dry_run, wait=wait, timeout=timeout
+                tenant,
+                suppress=suppress,
+                dry_run=dry_run,
+                wait=wait,
+                one_source=one_source,
+                timeout=timeout,
             )
         )
 
@@ -740,12 +751,35 @@ class Admin:
         keys: str | Iterable[str] | None = None,
         *,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = ERASURE_CALL_SECONDS,
     ) -> list[Erasure]:
         """Returns the progress of each user's latest erasure. Without `keys`, returns the progress
         of the whole tenant's erasure."""
         return self._loop.run(
-            self._admin.erasures(tenant, keys, by_customer=by_customer, timeout=timeout)
+            self._admin.erasures(
+                tenant, keys, by_customer=by_customer, one_source=one_source, timeout=timeout
+            )
+        )
+
+    def wait_until_finished(
+        self,
+        tenant: str,
+        keys: str | Iterable[str] | None = None,
+        *,
+        by_customer: bool = False,
+        one_source: bool = False,
+        timeout: float = FINISH_TIMEOUT_SECONDS,
+    ) -> list[Erasure]:
+        """Works like `erasures`, but first waits until each erasure has ended and none of its
+        archives and warehouses is `in_progress`. Check `Erasure.finished`, which is false if one of
+        them cannot apply it.
+
+        Raises Unavailable after `timeout`."""
+        return self._loop.run(
+            self._admin.wait_until_finished(
+                tenant, keys, by_customer=by_customer, one_source=one_source, timeout=timeout
+            )
         )
 
     def wait_for_warehouses(
@@ -754,14 +788,14 @@ class Admin:
         keys: str | Iterable[str] | None = None,
         *,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = WAREHOUSES_TIMEOUT_SECONDS,
     ) -> list[Erasure]:
-        """Works like `erasures`, but first waits until each erasure has ended and none of its
-        warehouses is `in_progress`. Check `Erasure.warehouses` for those that cannot apply it.
-
-        Raises Unavailable after `timeout`."""
+        """Works like `wait_until_finished`, but does not wait for archives."""
         return self._loop.run(
-            self._admin.wait_for_warehouses(tenant, keys, by_customer=by_customer, timeout=timeout)
+            self._admin.wait_for_warehouses(
+                tenant, keys, by_customer=by_customer, one_source=one_source, timeout=timeout
+            )
         )
 
     def forget_tables(
@@ -789,13 +823,16 @@ class Admin:
         keys: str | Iterable[str] | None = None,
         *,
         by_customer: bool = False,
+        one_source: bool = False,
         timeout: float = ERASE_TIMEOUT_SECONDS,
     ) -> list[Erasure]:
         """Stops dropping the new messages of suppressed users. Without `keys`, lifts the
         suppression of the whole tenant. Returns once every shard has applied the change. Succeeds
         even if nothing was suppressed."""
         return self._loop.run(
-            self._admin.lift_suppressions(tenant, keys, by_customer=by_customer, timeout=timeout)
+            self._admin.lift_suppressions(
+                tenant, keys, by_customer=by_customer, one_source=one_source, timeout=timeout
+            )
         )
 
     def add_sources(

@@ -44,6 +44,7 @@ METHODS: dict[str, MethodDescriptor] = {
         "Backup",
         "WatchTopology",
         "RecordAttempts",
+        "RecordScrub",
         "RecordSync",
         "RecordTables",
         "SwapLoginState",

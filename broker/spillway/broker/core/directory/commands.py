@@ -21,6 +21,7 @@ from spillway.broker.core.access import (
 )
 from spillway.broker.core.bounds import Count, Name, Time, check_subject
 from spillway.broker.core.directory.items import (
+    ArchiveState,
     Assignment,
     ColocationItem,
     Demotion,
@@ -246,6 +247,13 @@ class PutLinkV3(BaseCommand, tag=26):
     link: LinkV3
 
 
+class PutArchive(BaseCommand, tag=27):
+    """Replaces the state of an archive, if the stored one has the revision of `state`. That is 0
+    for the first."""
+
+    state: ArchiveState
+
+
 Command = (
     PutV1
     | PutV2
@@ -272,8 +280,9 @@ Command = (
     | ChangeWriteKeysV2
     | UpdateWriteKey
     | PutLinkV3
+    | PutArchive
 )
-_KINDS = range(1, 27)  # the tags of the commands that this version reads
+_KINDS = range(1, 28)  # the tags of the commands that this version reads
 
 
 class Change(msgspec.Struct):

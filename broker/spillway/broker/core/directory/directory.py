@@ -53,6 +53,7 @@ from spillway.broker.core.directory.commands import (
     ExpireLinks,
     Move,
     PlaceShards,
+    PutArchive,
     PutDemotion,
     PutDestination,
     PutLink,
@@ -66,6 +67,7 @@ from spillway.broker.core.directory.commands import (
 )
 from spillway.broker.core.directory.ended_keys import EndedKeys
 from spillway.broker.core.directory.items import (
+    ArchiveState,
     Assignment,
     ColocationItem,
     Demotion,
@@ -154,6 +156,7 @@ class Directory:
         # Other parts keep a reference to this object, so it is emptied and not replaced.
         self.colocation.clear()
         self.operator_stops: dict[Subject, OperatorStop] = {}
+        self.archives: dict[str, ArchiveState] = {}  # by destination
         self.members: dict[str, Member] = {}
         # The latest demotion of each node, even if it has ended.
         self.demotions: dict[str, Demotion] = {}
@@ -174,7 +177,7 @@ class Directory:
         self.ended_keys = EndedKeys()
         self.links = PortalLinks()
         self.only_links = False
-        """Whether the last entry only changed links or write keys. Customers cause that often,
+        """Whether the last entry only changed links, write keys or archives. That happens often,
         so the meta group's runtime then keeps its caches and does not call `changed`."""
         self._offered: frozenset[str] | None = None
         self._entry_routes: list[str] | None = None
@@ -326,6 +329,8 @@ class Directory:
                 self.colocation.follow(item)
             case OperatorStop():
                 self.operator_stops[item.subject] = item
+            case ArchiveState():
+                self.archives[item.destination] = item
 
             case Member():
                 self.members[item.node_id] = item
@@ -377,7 +382,9 @@ class Directory:
         rows = _Rows()
         commands = decode_commands(entry)
         self.only_links = all(
-            isinstance(command, PutLink | ExpireLinks | ChangeWriteKeys | UpdateWriteKey)
+            isinstance(
+                command, PutLink | ExpireLinks | ChangeWriteKeys | UpdateWriteKey | PutArchive
+            )
             for command in commands
         )
         if not self.only_links:
@@ -405,6 +412,8 @@ class Directory:
                 self._move(command, index, change, rows)
             case SetOperatorStop():
                 self._set_operator_stop(command, change, rows)
+            case PutArchive():
+                self._put_archive(command.state, index, change, rows)
 
             case PutMember():
                 self._put_member(command, index, change, rows)
@@ -479,7 +488,18 @@ class Directory:
         ]:
             del self.operator_stops[stop.subject]
             rows.delete(stop)
+        if (archive := self.archives.pop(command.name, None)) is not None:
+            rows.delete(archive)
         rows.delete(old)
+
+    def _put_archive(self, state: ArchiveState, index: int, change: Change, rows: _Rows) -> None:
+        old = self.archives.get(state.destination)
+        if state.destination not in self.destinations:
+            change.outcome = MISSING
+        elif state.revision != (0 if old is None else old.revision):
+            change.outcome = ETAG
+        else:
+            change.item = self._put(replace(state, revision=index), rows)
 
     def may_drop(self, name: str, etag: int) -> bool:
         """Returns whether a DropDestination would succeed now.

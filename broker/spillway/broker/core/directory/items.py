@@ -334,6 +334,19 @@ class PlansEnabled(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_
     revision: Number
 
 
+class ArchiveState(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
+    """Says how far the archive of a destination is scrubbed, and who may scrub it now."""
+
+    destination: Name
+    revision: Number
+    location: str  # the archive's URL or directory
+    scrubbed_until_ms: Time = 0  # it has applied the erasures that have ended by this time
+    failure: str = ""  # why the last scrub has failed
+    scrub_id: str = ""  # of the scrub that has had the lease last
+    leased_until_ms: Time = 0
+    paused_until_ms: Time = 0  # archivers begin no scrub before this time
+
+
 class Identity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
     """Identifies the cluster, as another one may have the same name."""
 
@@ -369,6 +382,7 @@ Item = (
     | Demotion
     | PlansEnabled
     | EndedKey
+    | ArchiveState
 )
 
 # Rows
@@ -390,6 +404,7 @@ _LEVEL, _IDENTITY, _LINK, _COLOCATED, _MOVING = b"\x01l", b"\x01i", b"\x01k", b"
 _DEMOTION = b"\x01d"
 _PLANS_ENABLED = b"\x01p"  # the whole key
 _ENDED_KEY = b"\x01w"  # whether it is foreign follows, and then the digest
+_ARCHIVE = b"\x01a"  # a destination's name follows
 # The newest shapes that are read.
 _DESTINATION_NEWEST, _ROUTE_NEWEST, _TOKEN_NEWEST, _LINK_NEWEST = 3, 2, 4, 3
 
@@ -407,6 +422,7 @@ _DECODERS: dict[bytes, Callable[[bytes], Item | RouteV1]] = {
     _COLOCATED: msgspec.msgpack.Decoder(ColocationItem).decode,
     _MOVING: msgspec.msgpack.Decoder(MoveItem).decode,
     _DEMOTION: msgspec.msgpack.Decoder(Demotion).decode,
+    _ARCHIVE: msgspec.msgpack.Decoder(ArchiveState).decode,
     _PLANS_ENABLED: msgspec.msgpack.Decoder(PlansEnabled).decode,
     _ENDED_KEY: msgspec.msgpack.Decoder(EndedKey).decode,
 }
@@ -437,6 +453,8 @@ def key_of(item: Item) -> bytes:
             return _COLOCATED + item.destination
         case MoveItem():
             return _MOVING
+        case ArchiveState():
+            return _ARCHIVE + item.destination.encode()
         case PlansEnabled():
             return _PLANS_ENABLED
         case Level():

@@ -258,6 +258,15 @@ class MetaRuntime:
         if not self.directory.has_plans:
             await self._change(lambda number: directory.EnablePlans(self.node_id, number))
 
+    async def put_archive(self, state: directory.ArchiveState) -> None:
+        """Stores the state of an archive; see directory.PutArchive. Raises Unavailable."""
+        self.require(features.ARCHIVES)
+        change = await self._change(
+            lambda number: directory.PutArchive(self.node_id, number, state)
+        )
+        if change.outcome != directory.OK:
+            raise Unavailable("the archive's state was changed at the same time; retry")
+
     async def drop(self, name: str, etag: int) -> None:
         """Removes a destination. Raises NotFound, EtagMismatch, RequestError if a route leads to
         it, Unavailable."""

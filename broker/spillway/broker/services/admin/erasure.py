@@ -9,9 +9,9 @@ user.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
@@ -23,7 +23,9 @@ from spillway.broker.runtime.jobs.erasure.linked_keys import share_of
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, LedShard, Steps
 from spillway.broker.runtime.peers.all_leaders import insist
 from spillway.broker.runtime.process.context import Context
-from spillway.broker.services.admin.remains import add_remains
+from spillway.broker.services.admin.archives import add_archives
+from spillway.broker.services.admin.erasure_sources import Request, covered_tenants
+from spillway.broker.services.admin.remains import add_remains, conclude
 from spillway.broker.services.admin.source_lists import SourceLists
 from spillway.broker.services.admin.warehouse_tables import TablesHandlers
 from spillway.broker.services.admin.write_keys import valid_keys_of
@@ -45,8 +47,10 @@ from spillway.v1 import erasure_pb2 as pb
 PENDING_MAX = 100_000
 # No real cursor is longer, even if a scan is half done in each of 1,024 shards.
 CURSOR_CHARACTERS_MAX = 1 << 20
+# A call about a customer works on this many of its sources at a time.
+SOURCES_AT_ONCE = 16
 
-Request = pb.EraseRequest | pb.GetErasuresRequest | pb.LiftSuppressionsRequest
+R = TypeVar("R", pb.EraseRequest, pb.GetErasuresRequest, pb.LiftSuppressionsRequest)
 
 
 class ErasureHandlers:
@@ -74,12 +78,21 @@ class ErasureHandlers:
     async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
         """See admin_service.proto."""
         keys = await self._keys(request)
-        tenant = request.tenant.encode()
+        tenants = await self._tenants(request)
         if request.validate_only:
-            counted = await self._count(request.tenant, keys)
-            await self._add_warehouses(request.tenant, counted, is_dry_run=True)
+            linked_keys_max = share_of(len(keys) * len(tenants))
+            counted = await self._in_each(
+                tenants, request, lambda one: self._count(one.tenant, keys, linked_keys_max)
+            )
             return pb.EraseResponse(erasures=counted)
-        _note(tenant, keys)
+        _note(tenants, keys)
+        if request.whole_tenant and request.by_customer:
+            # Until its portal links are revoked, the customer can add sources.
+            await self.revoke_access(request.tenant)
+            tenants = await self._tenants(request)
+        return pb.EraseResponse(erasures=await self._in_each(tenants, request, self._erase))
+
+    async def _erase(self, request: pb.EraseRequest) -> list[pb.Erasure]:
         # The tenant's portal links end first. Otherwise a page that is still open could store
         # settings again after the erasure.
         if request.whole_tenant:
@@ -88,12 +101,11 @@ class ErasureHandlers:
             if source:
                 await self._sources.remove(customer, source)
             await self.revoke_access(request.tenant)
-        number = self._home_number(tenant)
+        number = self._home_number(request.tenant.encode())
         response = await self._shards.ask(
             await self._shards.find(number), [number], self.EraseHere, request
         )
-        await self._add_warehouses(request.tenant, response.erasures)
-        return response
+        return list(response.erasures)
 
     async def EraseHere(self, request: pb.EraseRequest, local: LocalShards) -> pb.EraseResponse:
         """Stores the erasure records in the tenant's shard."""
@@ -122,18 +134,22 @@ class ErasureHandlers:
     ) -> pb.GetErasuresResponse:
         """See admin_service.proto."""
         keys = await self._keys(request)
-        tenant = request.tenant.encode()
-        response = await self._shards.forward(
-            self._home_number(tenant), request, pb.GetErasuresResponse
-        )
-        if response is None:
+
+        async def read(one: pb.GetErasuresRequest) -> list[pb.Erasure]:
+            tenant = one.tenant.encode()
+            number = self._home_number(tenant)
+            if (
+                response := await self._shards.forward(number, one, pb.GetErasuresResponse)
+            ) is not None:
+                return list(response.erasures)
             home = self._home(tenant)
             # A leader that was deposed might report an earlier, finished erasure of a user in place
             # of the newest.
             await home.shard.barrier()
-            response = pb.GetErasuresResponse(erasures=await self._described(home, tenant, keys))
-        await self._add_warehouses(request.tenant, response.erasures)
-        return response
+            return await self._described(home, tenant, keys)
+
+        tenants = await self._tenants(request)
+        return pb.GetErasuresResponse(erasures=await self._in_each(tenants, request, read))
 
     async def ListErasures(
         self, request: pb.ListErasuresRequest, context: Any
@@ -154,29 +170,62 @@ class ErasureHandlers:
     ) -> pb.LiftSuppressionsResponse:
         """See admin_service.proto."""
         keys = await self._keys(request)
-        tenant = request.tenant.encode()
-        _note(tenant, keys)
-        response = await self._shards.forward(
-            self._home_number(tenant), request, pb.LiftSuppressionsResponse
-        )
-        if response is None:
+
+        async def lift(one: pb.LiftSuppressionsRequest) -> list[pb.Erasure]:
+            tenant = one.tenant.encode()
+            number = self._home_number(tenant)
+            response = await self._shards.forward(number, one, pb.LiftSuppressionsResponse)
+            if response is not None:
+                return list(response.erasures)
             home = self._home(tenant)
             for i in range(0, len(keys), ORDERS_AT_ONCE):
                 digests = [digest_of(tenant, key) for key in keys[i : i + ORDERS_AT_ONCE]]
                 await home.propose(erasure.Lift(tenant, digests))
-            described = await self._described(home, tenant, keys)
-            response = pb.LiftSuppressionsResponse(erasures=described)
-        await self._add_warehouses(request.tenant, response.erasures)
-        return response
+            return await self._described(home, tenant, keys)
 
-    async def _add_warehouses(
-        self, tenant: str, erasures: Sequence[pb.Erasure], *, is_dry_run: bool = False
-    ) -> None:
-        """Names the warehouses that lack each erasure. The client's node does that, because it
-        knows what the caller may see."""
-        if not self._shards.peer:
+        tenants = await self._tenants(request)
+        _note(tenants, keys)
+        return pb.LiftSuppressionsResponse(erasures=await self._in_each(tenants, request, lift))
+
+    async def _tenants(self, request: Request) -> list[str]:
+        """Returns the tenants that a request covers. Raises as `covered_tenants`."""
+        if self._shards.peer:  # the client's node has decided that
+            return [request.tenant]
+        if request.by_customer and not isinstance(request, pb.GetErasuresRequest):
+            self._meta.require(features.CUSTOMER_ERASURES, "by_customer: ")
+        return await covered_tenants(request, self._sources)
+
+    async def _in_each(
+        self, tenants: list[str], request: R, call: Callable[[R], Awaitable[list[pb.Erasure]]]
+    ) -> list[pb.Erasure]:
+        """Makes a call for each tenant, and names the stores that lack each erasure. The client's
+        node does that, because it knows what the caller may see."""
+        if self._shards.peer:
+            return await call(request)
+        is_dry_run = isinstance(request, pb.EraseRequest) and request.validate_only
+
+        async def in_one(tenant: str) -> list[pb.Erasure]:
+            one = type(request)()
+            one.CopyFrom(request)
+            one.tenant, one.by_customer, one.one_source = tenant, False, True
+            erasures = await call(one)
+            for described in erasures:
+                described.tenant = tenant
             tables = await self._tables.of_tenant(tenant)
             add_remains(erasures, tables, self._context.now_ms(), is_dry_run=is_dry_run)
+            add_archives(erasures, self._meta.directory, is_dry_run=is_dry_run)
+            return erasures
+
+        found = await in_one(tenants[0])
+        for first in range(1, len(tenants), SOURCES_AT_ONCE):
+            some = tenants[first : first + SOURCES_AT_ONCE]
+            # All calls end before an error is raised, so that none outlasts the response.
+            for result in await asyncio.gather(*map(in_one, some), return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+                found += result
+        conclude(found)
+        return found
 
     async def _keys(self, request: Request) -> list[bytes]:
         """Returns the ordering keys of a request's users, or only `erasure.WHOLE` for the whole
@@ -230,7 +279,9 @@ class ErasureHandlers:
         hash is of an empty destination name."""
         return shard_of_tenant(join_subject(b"", tenant), self._shards.count)
 
-    async def _count(self, tenant: str, keys: list[bytes]) -> list[pb.Erasure]:
+    async def _count(
+        self, tenant: str, keys: list[bytes], linked_keys_max: int
+    ) -> list[pb.Erasure]:
         """Returns what an erasure of each key would remove in all shards, for a dry run."""
         orders = {
             key: StepOrder(key=key.decode(), digest=digest_of(tenant.encode(), key)) for key in keys
@@ -242,7 +293,6 @@ class ErasureHandlers:
         )
         found = dict(zip(orders, results, strict=True))
         counted = [_counted(key, list(found[key].counts)) for key in keys]
-        linked_keys_max = share_of(len(keys))
         # The CLI's `--linked` also erases the linked keys, except those that are `identified` as
         # users themselves. With `more_linked_keys` it asks again for that key alone, or it would
         # miss some.
@@ -286,10 +336,13 @@ def _cursor(text: str) -> FeedCursor:
     )
 
 
-def _note(tenant: bytes, keys: list[bytes]) -> None:
+def _note(tenants: list[str], keys: list[bytes]) -> None:
     """Notes the users' digests, so that the audit log proves who was erased without naming them."""
     if keys != [erasure.WHOLE]:
-        note(users=len(keys), digests=[digest_of(tenant, key).hex() for key in keys])
+        digests = [digest_of(tenant.encode(), key).hex() for tenant in tenants for key in keys]
+        note(users=len(keys), digests=digests)
+    if len(tenants) > 1:
+        note(sources=len(tenants))
 
 
 def _counted(key: bytes, counts: list[int]) -> pb.Erasure:

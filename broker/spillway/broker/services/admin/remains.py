@@ -1,4 +1,5 @@
-"""Says which warehouses may still have rows that an erasure covers, why, and what helps. Pure."""
+"""Says which warehouses may still have rows that an erasure covers, why, and what helps, and
+whether the erasure is finished. Pure."""
 
 from __future__ import annotations
 
@@ -8,10 +9,11 @@ from spillway.broker.core.shard.erasures import RECORD_MS
 from spillway.broker.core.warehouse_tables import CUT
 from spillway.contract.warehouses import is_hosted
 from spillway.v1 import warehouse_tables_pb2 as pb
-from spillway.v1.erasure_pb2 import Erasure
+from spillway.v1.archives_pb2 import ArchiveRemains
+from spillway.v1.erasure_pb2 import ERASURE_STATE_ERASED, Erasure
 
-# A response about 1,000 users names the same warehouses for each. Beyond this size they get no
-# texts, so that clients can still receive it.
+# A response about 1,000 users names the same stores for each. Beyond this size they get no texts,
+# so that clients can still receive it.
 TEXT_BYTES_MAX = 1 << 20
 
 _BY_HAND = "delete the rows there, and then have Spillway forget these tables"
@@ -107,16 +109,30 @@ def add_remains(
     is_dry_run: bool,
 ) -> None:
     """Adds to each erasure the tables that have not applied it."""
-    text_bytes = 0
     for erasure in erasure_list:
         is_ahead = is_dry_run or (erasure.HasField("request_time") and not _has_ended(erasure))
         for tables in all_tables:
             if not (is_ahead or _lacks(tables, erasure, now_ms)):
                 continue
-            remains = erasure.warehouses.add()
-            remains.CopyFrom(
+            erasure.warehouses.append(
                 _with_tenant(tables) if is_ahead and not erasure.key else tables.remains
             )
+
+
+def conclude(erasure_list: Sequence[Erasure]) -> None:
+    """Marks the erasures that no store has yet to follow, and bounds the texts of the others."""
+    text_bytes = 0
+    for erasure in erasure_list:
+        erasure.finished = (
+            erasure.state == ERASURE_STATE_ERASED
+            and not erasure.archives
+            and all(remains.reason == pb.REMAINS_REASON_LEFT for remains in erasure.warehouses)
+        )
+        stores: list[ArchiveRemains | pb.WarehouseRemains] = [
+            *erasure.archives,
+            *erasure.warehouses,
+        ]
+        for remains in stores:
             text_bytes += remains.ByteSize()
             if text_bytes > TEXT_BYTES_MAX:
                 remains.location = remains.explanation = remains.remedy = ""

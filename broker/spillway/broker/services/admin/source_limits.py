@@ -63,7 +63,7 @@ class SourceLimits:
     async def check_not_suspended(self, customer: str, context: Any) -> None:
         """Raises PermissionDenied if an operator has paused or parked any of a customer's sources,
         or has suppressed its first."""
-        request = GetErasuresRequest(tenant=customer, whole_tenant=True)
+        request = GetErasuresRequest(tenant=customer, whole_tenant=True, one_source=True)
         [erasure] = (await _as_node(self._get_erasures, request, context)).erasures
         is_suspended = erasure.suppressed
         now_ms = self._now_ms()

@@ -246,6 +246,8 @@ _SERVICES = {
         "GetErasures": Rule(_tenant_everywhere, READ, reads=True, scans=True),
         "ListErasures": Rule(_everything, READ, reads=True, scans=True),
         "LiftSuppressions": EVERYTHING,
+        # The handler also checks that the caller may lease or administer the destination.
+        "RecordScrub": Rule(_everything, READ, reads=True, writes=True),
         # Routes
         "CreateRoute": Rule(_route),
         "UpdateRoute": Rule(_route),

@@ -52,6 +52,7 @@ ITEMS = (
     "warehouse-routes",
     "subscriptions",
     "consumers",
+    "erased-sources",
     "unchecked",
 )
 COPIES_MIN = 3  # With fewer nodes, replicas or zones, losing one loses the quorum.

@@ -236,6 +236,7 @@ async def _checklist(
     """Returns the violations of the production checklist. If they cannot be read, that does not
     hide what else is known."""
     from spillway.cli.commands.check.checklist import Violation, violations, warehouses_among
+    from spillway.cli.commands.check.erasures import missed_sources
     from spillway.cli.commands.check.subscriptions import without_target
     from spillway.client import SpillwayError
 
@@ -250,7 +251,8 @@ async def _checklist(
             reports = {one.name: one async for one in client.admin.list_destination_stats(pattern)}
         nodes = await client.cluster.checklist()
         found = violations(status, nodes, destinations, routes, reports, others)
-        return found + await without_target(client.admin, routes, read_all=production)
+        found += await without_target(client.admin, routes, read_all=production)
+        return found + await missed_sources(client.admin, datetime.now(UTC))
     except SpillwayError as error:
         return [Violation("unchecked", (), f"the settings could not be read: {error}")]
 

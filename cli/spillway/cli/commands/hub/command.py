@@ -23,13 +23,11 @@ from spillway.cli.commands.init.plan import (
     EXPIRE,
     FOREVER,
     NODE,
-    SCRUB,
     TARGET,
     TimerPlan,
 )
 from spillway.cli.commands.init.timer_options import (
     BackupTo,
-    KeepArchive,
     KeepTables,
     checked_backup_place,
     checked_limit,
@@ -56,14 +54,13 @@ Root = Annotated[
 @command(app, examples=("spillway hub upgrade --root trial",))
 def upgrade(
     backup_to: BackupTo = "",
-    keep_archive: KeepArchive = FOREVER,
     keep_tables: KeepTables = FOREVER,
     root: Root = Path("/"),
     output: Format = Output.TABLE,
 ) -> None:
     """Adds what this version's `init` writes and the hub lacks.
 
-    That includes the timers for backups, scrubs and expiry, and the token for support. The command
+    That includes the timers for backups and expiry, and the token for support. The command
     keeps your edits, and can be repeated. Nothing expires unless you give a limit. See
     docs/operate/hub-upgrade.md."""
     from spillway.cli.commands.hub import upgrading
@@ -77,18 +74,12 @@ def upgrade(
             has_users=layout.has_users,
             program=installed_program(),
             portal_url=_portal_url(hub.archiver_connection.get("--tls-ca")),
-            archive_store=hub.archive,
-            archiver_connection=tuple(
-                word for pair in hub.archiver_connection.items() for word in pair
-            ),
             tables_directory=hub.tables,
             backup_to=checked_backup_place(backup_to, layout),
-            keep_archive=checked_limit(keep_archive, "--keep-archive"),
             keep_tables=checked_limit(keep_tables, "--keep-tables"),
         )
         for flag, job, is_given in (
             ("--backup-to", BACKUP, bool(backup_to)),
-            ("--keep-archive", SCRUB, keep_archive != FOREVER),
             ("--keep-tables", EXPIRE, keep_tables != FOREVER),
         ):
             if is_given and layout.environment(job).exists():

@@ -69,7 +69,7 @@ class Copier:
         self._copied = dict(self._previous)
 
     async def archive(self) -> Copied:
-        """Copies an archive. New objects do no harm. But if one has vanished, `spillway scrub` is
+        """Copies an archive. New objects do no harm. But if one has vanished, a scrub is
         rewriting objects, and the scan may have missed the object that replaces it."""
         copied = await self._settled("", lambda before, after: before.keys() <= after.keys())
         if copied is None:

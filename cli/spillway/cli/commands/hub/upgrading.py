@@ -47,6 +47,12 @@ def upgrade(hub: InstalledHub, timers: TimerPlan) -> Upgrade:
                 out.flush()
                 os.fsync(out.fileno())
         undo.pop_all()
+    # The timer stays, because the previous release needs it if the operator goes back.
+    if (timer := layout.units / "spillway-scrub.timer").exists():
+        done.warnings.append(
+            "the archiver now scrubs by itself. Once you have finished the upgrade, remove "
+            f"{timer} as the changelog describes"
+        )
     return done
 
 

@@ -5,7 +5,7 @@
     contents.py       makes the settings, keys and tokens
     certificates.py   issues the TLS certificates
     units.py          makes the systemd units of the programs
-    timers.py         makes the units for backups, scrubs and expiry
+    timers.py         makes the units for backups and expiry
     timer_options.py  the options of those timers
     bridge.py         makes the files of the optional bridge
     installing.py     creates the users, and writes the files

@@ -37,6 +37,7 @@ from spillway.cli.commands.init.timer_options import (
     BackupTo,
     KeepArchive,
     KeepTables,
+    archive_summary,
     checked_backup_place,
     checked_limit,
     key_advice,
@@ -191,8 +192,9 @@ def init(
             behind_proxy=behind_proxy,
             https=_https(https_cert, https_key, behind_proxy),
             bucket=bucket,
+            keep_archive=checked_limit(keep_archive, "--keep-archive"),
         )
-        timers = _timers(plan, backup_to, keep_archive, keep_tables)
+        timers = _timers(plan, backup_to, keep_tables)
     if bridge is not None:
         bridge_plan = BridgePlan(
             root=root,
@@ -208,7 +210,7 @@ def init(
     _set_up(plan, timers, bridge_plan, context, output)
 
 
-def _timers(plan: Plan, backup_to: str, keep_archive: str, keep_tables: str) -> TimerPlan:
+def _timers(plan: Plan, backup_to: str, keep_tables: str) -> TimerPlan:
     if plan.bucket and f"{backup_to}/".startswith(f"{plan.bucket.rstrip('/')}/"):
         raise typer.BadParameter(
             "lies inside --bucket; give the archive and the backups a prefix each",
@@ -219,15 +221,8 @@ def _timers(plan: Plan, backup_to: str, keep_archive: str, keep_tables: str) -> 
         has_users=plan.has_users,
         program=plan.program,
         portal_url=plan.portal_url,
-        archive_store=plan.bucket or str(plan.archive),
-        archiver_connection=(
-            *("--address", plan.listen),
-            *("--tls-ca", str(plan.ca)),
-            *("--token-file", str(plan.token("archiver"))),
-        ),
         tables_directory=plan.tables,
         backup_to=checked_backup_place(backup_to, plan),
-        keep_archive=checked_limit(keep_archive, "--keep-archive"),
         keep_tables=checked_limit(keep_tables, "--keep-tables"),
     )
 
@@ -436,6 +431,7 @@ def _summary(plan: Plan, timers: TimerPlan, context: str) -> list[str]:
         f"wrote the settings, certificates, keys and tokens to {plan.config}",
         f"wrote the units {', '.join(SERVICES)} to {plan.units}",
         *timer_summary(timers).values(),
+        archive_summary(plan),
     ]
     if context:
         lines.append(f"added context {context!r}, and selected it")

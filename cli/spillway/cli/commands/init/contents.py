@@ -12,6 +12,7 @@ from spillway.cli.commands.init.plan import (
     ARCHIVE,
     ARCHIVER,
     DISPATCHER,
+    FOREVER,
     NODE,
     ROUTE,
     SERVICES,
@@ -86,7 +87,11 @@ def files(plan: Plan) -> Iterator[File]:
     yield from _certificates(plan)
     yield from _tokens(plan)
     for name in SERVICES:
-        yield environment_file(plan, name)
+        yield (
+            limit_file(plan, name, plan.keep_archive)
+            if name == ARCHIVER
+            else environment_file(plan, name)
+        )
     for name, text in units(plan).items():
         yield File(plan.units / name, text, PUBLIC)
 
@@ -101,6 +106,16 @@ def environment_file(
         f"# Environment variables of {service}.service. Put additional flags in OPTIONS.\n"
         f"OPTIONS={options}\n{variables}",
         PRIVATE,
+    )
+
+
+def limit_file(layout: Layout, service: str, limit: str) -> File:
+    """Returns the environment file of a service that deletes the events older than `limit`."""
+    return environment_file(
+        layout,
+        service,
+        "# With an option such as --expire-after 365d, older events are deleted.\n",
+        options="" if limit == FOREVER else f"--expire-after {limit}",
     )
 
 

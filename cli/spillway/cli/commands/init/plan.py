@@ -21,7 +21,7 @@ SERVICES = (*USERS, LOADER)
 BRIDGE = "spillway-bridge"  # This optional service has a user of its own, too.
 TARGET = "spillway.target"
 # Each of these is the name of a timer, and of the service that it starts.
-BACKUP, SCRUB, EXPIRE = JOBS = ("spillway-backup", "spillway-scrub", "spillway-expire")
+BACKUP, EXPIRE = JOBS = ("spillway-backup", "spillway-expire")
 # Each hour of the last day, and each day of the last week. Erased users stay in backups that long.
 BACKUPS_KEPT, BACKUP_DAYS_KEPT = 24, 7
 # Tables outlast the archive, so that a report can compare a year with the one before.
@@ -118,6 +118,7 @@ class Plan(Layout):
     # The operator's own certificate chain and key for the web server, in PEM format.
     https: tuple[str, str] | None
     bucket: str  # the URL of the archive's object store; empty for a directory on this machine
+    keep_archive: str  # a number of days such as "90d", or FOREVER
 
     @property
     def portal_url(self) -> str:
@@ -136,12 +137,9 @@ class TimerPlan(Layout):
 
     program: Path
     portal_url: str  # for the context that a restore adds; empty if it is not known
-    archive_store: str  # a directory or a URL
-    archiver_connection: tuple[str, ...]  # the flags with which the archiver reaches the node
     tables_directory: Path
     backup_to: str
-    keep_archive: str  # a number of days such as "90d", or FOREVER
-    keep_tables: str
+    keep_tables: str  # like `Plan.keep_archive`
 
 
 @dataclass(frozen=True, slots=True)

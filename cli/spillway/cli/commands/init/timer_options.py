@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 from spillway.cli.commands.init.plan import (
+    ARCHIVER,
     BACKUP,
     BACKUP_DAYS_KEPT,
     BACKUPS_KEPT,
@@ -16,8 +17,8 @@ from spillway.cli.commands.init.plan import (
     EXPIRE,
     FOREVER,
     PLAIN_PATH,
-    SCRUB,
     Layout,
+    Plan,
     TimerPlan,
 )
 
@@ -83,17 +84,21 @@ def checked_backup_place(text: str, layout: Layout) -> str:
 def timer_summary(plan: TimerPlan) -> dict[str, str]:
     """Returns a line about each job, by its name."""
 
-    def kept(limit: str) -> str:
-        return "keeps all events" if limit == FOREVER else f"deletes events after {limit}"
-
     return {
         BACKUP: f"every hour, {BACKUP} writes a backup to {plan.backup_to}, and keeps the last "
         f"{BACKUPS_KEPT} and one for each of {BACKUP_DAYS_KEPT} days",
-        SCRUB: f"every night, {SCRUB} removes erased users from the archive, and "
-        f"{kept(plan.keep_archive)}",
         EXPIRE: f"every night, {EXPIRE} goes through the dir:// tables, and "
-        f"{kept(plan.keep_tables)}",
+        f"{_kept(plan.keep_tables)}",
     }
+
+
+def archive_summary(plan: Plan) -> str:
+    """Returns the line that says what leaves the archive."""
+    return f"{ARCHIVER} removes erased users from the archive, and {_kept(plan.keep_archive)}"
+
+
+def _kept(limit: str) -> str:
+    return "keeps all events" if limit == FOREVER else f"deletes events after {limit}"
 
 
 def key_advice(layout: Layout) -> str:

@@ -1,4 +1,4 @@
-"""Makes the files of the timers that back a hub up, scrub its archive and expire old events.
+"""Makes the files of the timers that back a hub up, and expire the old events in its tables.
 
 They change no file of the hub itself, so the same ones serve a new hub and an existing one. The
 operator's choices stand in the environment files, and not in the units.
@@ -11,17 +11,15 @@ import secrets
 from collections.abc import Iterator
 from pathlib import Path
 
-from spillway.cli.commands.init.contents import PUBLIC, File, environment_file
+from spillway.cli.commands.init.contents import PUBLIC, File, environment_file, limit_file
 from spillway.cli.commands.init.plan import (
     ARCHIVER,
     BACKUP,
     BACKUP_DAYS_KEPT,
     BACKUPS_KEPT,
     EXPIRE,
-    FOREVER,
     JOBS,
     NODE,
-    SCRUB,
     TARGET,
     TimerPlan,
 )
@@ -64,7 +62,6 @@ Persistent=true
 def timer_files(plan: TimerPlan) -> Iterator[File]:
     """Yields the units of the timers and their jobs, and the jobs' settings."""
     yield from _backup(plan)
-    yield from _scrub(plan)
     yield from _expiry(plan)
     wanted = " ".join(f"{job}.timer" for job in JOBS)
     yield File(plan.units / f"{TARGET}.d/timers.conf", f"[Unit]\nWants={wanted}\n", PUBLIC)
@@ -87,36 +84,12 @@ def _backup(plan: TimerPlan) -> Iterator[File]:
     yield from _job(plan, BACKUP, "backup", "hourly", ["hub", "backup", *elsewhere], settings)
 
 
-def _scrub(plan: TimerPlan) -> Iterator[File]:
-    yield _limit_file(plan, SCRUB, plan.keep_archive)
-    settings = [
-        *_as_archiver(plan),
-        "# The archiver's file has the credentials of a bucket. The next file replaces OPTIONS.",
-        f"EnvironmentFile={plan.environment(ARCHIVER)}",
-        *([] if "://" in plan.archive_store else [f"ReadWritePaths={plan.archive_store}"]),
-    ]
-    arguments: list[str | Path] = ["scrub", plan.archive_store, *plan.archiver_connection]
-    yield from _job(plan, SCRUB, "scrub of the archive", "*-*-* 03:20", arguments, settings)
-
-
 def _expiry(plan: TimerPlan) -> Iterator[File]:
-    yield _limit_file(plan, EXPIRE, plan.keep_tables)
-    settings = [*_as_archiver(plan), f"ReadWritePaths={plan.tables_directory}"]
+    yield limit_file(plan, EXPIRE, plan.keep_tables)
+    user = [f"User={ARCHIVER}"] if plan.has_users else []
+    settings = [*user, "ProtectSystem=strict", f"ReadWritePaths={plan.tables_directory}"]
     arguments: list[str | Path] = ["load", "--expire-tables", "--directory", plan.tables_directory]
     yield from _job(plan, EXPIRE, "expiry of dir:// tables", "*-*-* 03:40", arguments, settings)
-
-
-def _as_archiver(plan: TimerPlan) -> list[str]:
-    return [*([f"User={ARCHIVER}"] if plan.has_users else []), "ProtectSystem=strict"]
-
-
-def _limit_file(plan: TimerPlan, job: str, limit: str) -> File:
-    return environment_file(
-        plan,
-        job,
-        "# With an option such as --expire-after 365d, older events are deleted.\n",
-        options="" if limit == FOREVER else f"--expire-after {limit}",
-    )
 
 
 def _job(

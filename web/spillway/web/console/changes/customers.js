@@ -1,6 +1,7 @@
 // Describes what concerns a customer in all its tools: a link to its own page, and erasure; see dialog.js.
 import { viewer } from "../access.js";
 import { useCall } from "../api.js";
+import { remains, removed } from "../erasures.js";
 import { Copyable, loaded } from "../parts.js";
 import { html } from "../ui.js";
 import { name, plural, time, visible } from "../words.js";
@@ -81,20 +82,45 @@ export const makeLink = (tenant, uses) => ({
     ),
 });
 
-function erased(tenant, { keys, whole_tenant: whole }) {
+const ALL = "all";
+const ONE = "one";
+
+function erased(tenant, { keys, whole_tenant: whole, sources }) {
   if (whole === "true" && keys)
     throw fieldError("keys", "Leave this empty to erase the whole customer.");
-  return { tenant, keys: linesOf(keys), whole_tenant: whole === "true" };
+  return {
+    tenant: sources === ALL ? customerOf(tenant) : tenant,
+    keys: linesOf(keys),
+    whole_tenant: whole === "true",
+    by_customer: sources === ALL || undefined,
+    one_source: sources === ONE || undefined,
+  };
 }
+
+const customerOf = (tenant) => tenant.split("~")[0];
+
+/** Begins with all sources on the customer's own page, and with one on that of an added source. */
+const sourcesField = (tenant, others) => ({
+  key: "sources",
+  label: "Sources",
+  required: true,
+  initial: tenant === customerOf(tenant) ? ALL : ONE,
+  options: [
+    { value: ALL, label: `All ${others.length + 1} sources of ${customerOf(tenant)}` },
+    { value: ONE, label: `Only ${tenant}` },
+  ],
+  help: "Choose one source only if the same id is another person's in the others",
+});
 
 const COUNTS = ["messages", "dead_letters", "kept_messages", "attempts"];
 const listed = (keys) => keys.map((key) => `“${visible(key)}”`).join(", ");
 
 /** Says where a dry run shows that the erasure may do less than is meant. */
 function doubts(keys, erasures) {
-  const unmatched = erasures
-    .filter((one) => one.key && COUNTS.every((field) => !Number(one[field])))
-    .map((one) => one.key);
+  const matched = new Set(
+    erasures.filter((one) => COUNTS.some((field) => Number(one[field]))).map((one) => one.key),
+  );
+  const unmatched = keys.filter((key) => !matched.has(key));
   const linked = [...new Set(erasures.flatMap((one) => one.linked_keys ?? []))].filter(
     (key) => !keys.includes(key),
   );
@@ -108,38 +134,17 @@ function doubts(keys, erasures) {
   ].filter(Boolean);
 }
 
-function removed(erasures) {
-  const sum = (field) => erasures.reduce((total, one) => total + Number(one[field]), 0);
-  return (
-    `${plural(sum("messages"), "waiting message")}, ${plural(sum("dead_letters"), "dead letter")}, ` +
-    `${plural(sum("kept_messages"), "retained message")} and ${plural(sum("attempts"), "record")} of attempts and deliveries`
-  );
-}
-
-/** Has a sentence for each warehouse that has not applied the erasures, or cannot. */
-function remains(erasures, lead) {
-  // In a very large response, only the first entries about a warehouse have texts.
-  const all = erasures.flatMap((one) => one.warehouses ?? []);
-  const isDescribed = (one) =>
-    all.some((it) => it.explanation && it.destination === one.destination);
-  const sentences = all
-    .filter((one) => one.explanation || !isDescribed(one))
-    .map(({ destination, tenant, location, explanation, remedy }) => {
-      const where = [tenant.includes("#") && tenant, location].filter(Boolean).join(", ");
-      const why = explanation && `: ${explanation}. To do: ${remedy}`;
-      return `${lead} the warehouse “${destination}”${where && ` (${where})`}${why}.`;
-    });
-  return [...new Set(sentences)];
+function progressOf(erasures) {
+  if (erasures.some((one) => one.state !== "ERASURE_STATE_ERASED"))
+    return "The erasure is in progress. It continues if you close this dialog.";
+  if (erasures.every((one) => one.finished)) return `Erased: ${removed(erasures)}.`;
+  return `The erasure is not finished yet. Erased in the cluster: ${removed(erasures)}.`;
 }
 
 const Progress = ({ request }) =>
-  loaded(useCall("GetErasures", request), ({ erasures }) => {
-    const warnings = remains(erasures, "Rows may remain in");
-    const lead = erasures.every((one) => one.state === "ERASURE_STATE_ERASED")
-      ? `Erased${warnings.length ? " in the cluster" : ""}: ${removed(erasures)}.`
-      : "The erasure is in progress. It continues if you close this dialog.";
-    return differences(lead, { warnings });
-  });
+  loaded(useCall("GetErasures", request), ({ erasures }) =>
+    differences(progressOf(erasures), { warnings: remains(erasures, "may remain") }),
+  );
 
 export const erase = (tenant, otherSources = []) => ({
   label: "Erase",
@@ -154,6 +159,7 @@ export const erase = (tenant, otherSources = []) => ({
       required: typed.whole_tenant !== "true",
       help: "The users' ordering keys, one per line",
     },
+    ...(otherSources.length ? [sourcesField(tenant, otherSources)] : []),
     {
       key: "whole_tenant",
       label: "The whole customer",
@@ -170,16 +176,17 @@ export const erase = (tenant, otherSources = []) => ({
   request: ({ values }) => ({ ...erased(tenant, values), suppress: values.suppress === "true" }),
   check: dryRun,
   command({ values }) {
-    const { keys, whole_tenant: whole } = erased(tenant, values);
-    // Without a key, the command would mean the whole customer.
-    return command("erase", [tenant], {
-      "--key": whole || keys.length ? keys : [""],
-      "--whole-tenant": whole,
+    const request = erased(tenant, values);
+    return command("erase", [request.tenant], {
+      "--key": request.keys,
+      "--whole-tenant": request.whole_tenant,
+      "--customer": request.by_customer,
+      "--one-source": request.one_source,
       "--suppress": values.suppress === "true",
     });
   },
   says({ values }, { erasures }) {
-    const { keys } = erased(tenant, values);
+    const { keys, tenant: owner, by_customer: all } = erased(tenant, values);
     const who =
       keys.length === 1
         ? `the user “${visible(keys[0])}” of`
@@ -191,14 +198,14 @@ export const erase = (tenant, otherSources = []) => ({
         .filter((key) => key !== key.trim())
         .map((key) => `The key “${key}” begins or ends with a space.`),
       ...doubts(keys, erasures),
-      ...(otherSources.length
-        ? [
-            `This leaves out ${plural(otherSources.length, "other source")} of the customer. To cover all, use spillway erase with --customer.`,
-          ]
-        : []),
-      ...remains(erasures, "Afterwards, rows would remain in"),
+      ...remains(erasures, "would then remain"),
     ];
-    const lead = `This erases ${who} “${name(tenant)}” in all destinations: ${removed(erasures)}. It cannot be undone.`;
+    const where = !otherSources.length
+      ? ""
+      : all
+        ? ", in all its sources and"
+        : ", in this source only and";
+    const lead = `This erases ${who} “${name(owner)}”${where} in all destinations: ${removed(erasures)}. It cannot be undone.`;
     return differences(lead, { warnings });
   },
   did: (_, { values }) => html`<${Progress} request=${erased(tenant, values)} />`,

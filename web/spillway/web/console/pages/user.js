@@ -1,5 +1,7 @@
 // Shows the events of one user, at one customer or at every customer that has the user.
+import { viewer } from "../access.js";
 import { call, refresh, tooOld, useCall } from "../api.js";
+import { ErasuresOfUser } from "../erasures.js";
 import { Ask, Heading, customerLink, eventHref, href, loaded } from "../parts.js";
 import { html } from "../ui.js";
 import { UserEvents, tenantsProgress, useTenantsOfUser } from "../user_events.js";
@@ -13,22 +15,30 @@ const linkOf = (one) => eventHref(one.message_id, one);
 
 const NO_USER = html`
   <p>No waiting event, dead letter or entry in a delivery log has this user's id.</p>
-  <p class="muted">Events without a userId are found by their anonymousId. Events that go only to a warehouse, or to no destination, are not found.</p>`;
+  <p class="muted">Events without a userId are found by their anonymousId. Events that go only to a warehouse, or to no destination, are not found. An erased or suppressed user is found only within its customer.</p>`;
 
-const InTenant = ({ user, tenant }) => html`
+const Events = ({ user, tenant }) => html`
   <section>
     <h2>User ${name(user)} of ${customerLink(tenant)}</h2>
     <${UserEvents} tenant=${tenant} user=${user} badgeOf=${fateBadge} reasonOf=${whyOfCopy} linkOf=${linkOf} />
   </section>`;
 
-/** Shows a result of `useTenantsOfUser`, or `nothing` once all is searched. */
-export function FoundUsers({ user, search, nothing }) {
+/** GetErasures needs a token that may read the tenant in all destinations. */
+const erasuresOf = (user, tenant, oneSource) =>
+  viewer.access.everywhere(tenant) &&
+  html`<${ErasuresOfUser} user=${user} tenant=${tenant} oneSource=${oneSource} />`;
+
+const InTenant = ({ user, tenant }) =>
+  html`${erasuresOf(user, tenant, true)}<${Events} user=${user} tenant=${tenant} />`;
+
+/** Shows a result of `useTenantsOfUser` with `each` for a tenant, or `nothing` once all is searched. */
+export function FoundUsers({ user, search, nothing, each = InTenant }) {
   const other = (tenant) =>
     html`<li key=${tenant}><a href=${href("user", { id: user, tenant })}>${name(tenant)}</a></li>`;
   return loaded(
     search,
     (found) => html`
-    ${found.tenants.slice(0, SHOWN_MAX).map((tenant) => html`<${InTenant} key=${tenant} user=${user} tenant=${tenant} />`)}
+    ${found.tenants.slice(0, SHOWN_MAX).map((tenant) => html`<${each} key=${tenant} user=${user} tenant=${tenant} />`)}
     ${
       found.tenants.length > SHOWN_MAX &&
       html`<section><h2>Other customers and sources with this user</h2><ul>${found.tenants.slice(SHOWN_MAX).map(other)}</ul></section>`
@@ -38,12 +48,14 @@ export function FoundUsers({ user, search, nothing }) {
   );
 }
 
-function InSources({ user, tenants }) {
+function InSources({ user, customer, tenants }) {
   const parts = Array.from({ length: Math.ceil(tenants.length / TENANTS_IN_A_CALL) }, (_, i) => ({
     among_tenants: tenants.slice(i * TENANTS_IN_A_CALL, (i + 1) * TENANTS_IN_A_CALL),
   }));
   const search = useTenantsOfUser(user, parts);
-  return html`<${FoundUsers} user=${user} search=${search} nothing=${html`<section>${NO_USER}</section>`} />`;
+  return html`
+    ${erasuresOf(user, customer, false)}
+    <${FoundUsers} user=${user} search=${search} each=${Events} nothing=${html`<section>${NO_USER}</section>`} />`;
 }
 
 /** Works as `useCall` for ListSources. The list is empty for a tenant that cannot have sources, or whose sources are not known. */
@@ -62,7 +74,7 @@ export function UserOfCustomer({ user, customer, access }) {
   return loaded(useSources(customer), ({ sources }) => {
     const tenants = sources.map((one) => one.tenant).filter(access.reads);
     return tenants.length > 1
-      ? html`<${InSources} user=${user} tenants=${tenants} />`
+      ? html`<${InSources} user=${user} customer=${customer} tenants=${tenants} />`
       : html`<${InTenant} user=${user} tenant=${customer} />`;
   });
 }

@@ -23,9 +23,11 @@ import grpc
 from spillway.broker.core import erasure
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.shard.erasure_changes import trim
+from spillway.broker.core.shard.erasures import RECORD_MS
 from spillway.broker.errors import BrokerError
 from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, LedShard, Steps
 from spillway.broker.runtime.process.context import Context
+from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX
 from spillway.peer.v1 import erasure_service_pb2 as pb
@@ -44,6 +46,9 @@ STEP_SECONDS, STEP_SECONDS_MAX = 15.0, 1500.0
 RETRY_SECONDS = 0.5
 # What a consumer has sent just before its lease ended gets this long to arrive and be blocked.
 TRANSIT_SECONDS = 1.0
+# Records stop expiring while an archive is this far behind. The margin of a day covers the time by
+# which a record's `erased_ms` may follow the start of its 30 days.
+ARCHIVE_BEHIND_MS = RECORD_MS - 86_400_000
 
 
 class _Progress:
@@ -62,8 +67,9 @@ class _Progress:
 class Driver:
     """Completes the erasures whose home shard this process leads."""
 
-    def __init__(self, context: Context, shards: Shards, steps: Steps) -> None:
+    def __init__(self, context: Context, meta: MetaRuntime, shards: Shards, steps: Steps) -> None:
         self._context = context
+        self._meta = meta
         self._shards = shards
         self._steps = steps
         self._progress: dict[bytes, _Progress] = {}
@@ -85,9 +91,17 @@ class Driver:
                     if (
                         0 < shard.state.erasures.lapse_ms <= self._context.now_ms()
                         and shard.number not in self._lapsing
+                        and not self._is_an_archive_behind()
                     ):
                         self._lapsing.add(shard.number)
                         tasks.create_task(self._lapse(shard.number))
+
+    def _is_an_archive_behind(self) -> bool:
+        """An archive that has not heard of an erasure before its record expires would keep the
+        user's events for ever."""
+        behind_ms = self._context.now_ms() - ARCHIVE_BEHIND_MS
+        archives = self._meta.directory.archives.values()
+        return any(archive.scrubbed_until_ms < behind_ms for archive in archives)
 
     def _due(self) -> list[tuple[int, bytes, _Progress]]:
         """Returns the home shard, name and progress of each tenant whose attempt may start now."""
