@@ -655,6 +655,7 @@ const (
 	// The record is rejected with OVER_BUDGET, and no target gets a copy.
 	OverBudget_OVER_BUDGET_REFUSE OverBudget = 1
 	// The other targets get their copies. This one gets none, and counts it in `overflowed_total`.
+	// Its dead letters have a quota of their own, beyond which the oldest are deleted.
 	OverBudget_OVER_BUDGET_SKIP OverBudget = 2
 )
 
@@ -3002,9 +3003,15 @@ type DestinationStats struct {
 	// `queues_stuck`. Since 0.8.0.
 	QueuesHeld uint64 `protobuf:"varint,32,opt,name=queues_held,json=queuesHeld,proto3" json:"queues_held,omitempty"`
 	// Why and since when one of those queues is held; unset if there is none. Since 0.8.0.
-	Hold          *Failure `protobuf:"bytes,33,opt,name=hold,proto3" json:"hold,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Hold *Failure `protobuf:"bytes,33,opt,name=hold,proto3" json:"hold,omitempty"`
+	// All dead letters that were ever deleted because their own quota was full; see OverBudget. Since
+	// 0.9.0.
+	DeadLettersEvictedTotal uint64 `protobuf:"varint,34,opt,name=dead_letters_evicted_total,json=deadLettersEvictedTotal,proto3" json:"dead_letters_evicted_total,omitempty"`
+	// When `dead_letters_evicted_total` last grew; unset if it has not since the nodes started. Since
+	// 0.9.0.
+	LastEvictionTime *timestamppb.Timestamp `protobuf:"bytes,35,opt,name=last_eviction_time,json=lastEvictionTime,proto3" json:"last_eviction_time,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DestinationStats) Reset() {
@@ -3264,6 +3271,20 @@ func (x *DestinationStats) GetQueuesHeld() uint64 {
 func (x *DestinationStats) GetHold() *Failure {
 	if x != nil {
 		return x.Hold
+	}
+	return nil
+}
+
+func (x *DestinationStats) GetDeadLettersEvictedTotal() uint64 {
+	if x != nil {
+		return x.DeadLettersEvictedTotal
+	}
+	return 0
+}
+
+func (x *DestinationStats) GetLastEvictionTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.LastEvictionTime
 	}
 	return nil
 }
@@ -10935,7 +10956,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x05quick\x18\x02 \x01(\bR\x05quick\"y\n" +
 	"\x1bGetDestinationStatsResponse\x123\n" +
 	"\x05stats\x18\x01 \x01(\v2\x1d.spillway.v1.DestinationStatsR\x05stats\x12%\n" +
-	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\x8f\v\n" +
+	"\x0eshards_missing\x18\x02 \x03(\rR\rshardsMissing\"\x96\f\n" +
 	"\x10DestinationStats\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12\x16\n" +
 	"\x06leased\x18\x02 \x01(\x04R\x06leased\x12\x16\n" +
@@ -10972,7 +10993,9 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x12last_overflow_time\x18\x1f \x01(\v2\x1a.google.protobuf.TimestampR\x10lastOverflowTime\x12\x1f\n" +
 	"\vqueues_held\x18  \x01(\x04R\n" +
 	"queuesHeld\x12(\n" +
-	"\x04hold\x18! \x01(\v2\x14.spillway.v1.FailureR\x04hold\"\x8a\x01\n" +
+	"\x04hold\x18! \x01(\v2\x14.spillway.v1.FailureR\x04hold\x12;\n" +
+	"\x1adead_letters_evicted_total\x18\" \x01(\x04R\x17deadLettersEvictedTotal\x12H\n" +
+	"\x12last_eviction_time\x18# \x01(\v2\x1a.google.protobuf.TimestampR\x10lastEvictionTime\"\x8a\x01\n" +
 	"\aFailure\x127\n" +
 	"\tfail_time\x18\x01 \x01(\v2\x1a.google.protobuf.TimestampR\bfailTime\x12.\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x14.spillway.v1.OutcomeR\aoutcome\x12\x16\n" +
@@ -12095,292 +12118,293 @@ var file_spillway_v1_admin_service_proto_depIdxs = []int32{
 	150, // 56: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
 	150, // 57: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
 	37,  // 58: spillway.v1.DestinationStats.hold:type_name -> spillway.v1.Failure
-	150, // 59: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	151, // 60: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
-	4,   // 61: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
-	40,  // 62: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
-	41,  // 63: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
-	36,  // 64: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
-	44,  // 65: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	150, // 66: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 67: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	152, // 68: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	47,  // 69: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
-	44,  // 70: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	150, // 71: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	150, // 72: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
-	49,  // 73: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	49,  // 74: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	55,  // 75: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	150, // 76: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	58,  // 77: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	150, // 78: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	150, // 79: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	37,  // 80: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	143, // 81: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	65,  // 82: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	150, // 83: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 84: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	150, // 85: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	152, // 86: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	37,  // 87: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
-	5,   // 88: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	150, // 89: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	90,  // 90: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	150, // 91: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	150, // 92: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	75,  // 93: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	150, // 94: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	71,  // 95: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
-	70,  // 96: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
-	153, // 97: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
-	154, // 98: spillway.v1.MissedTarget.warehouse_progress:type_name -> spillway.v1.WarehouseProgress
-	5,   // 99: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
-	90,  // 100: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	150, // 101: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 102: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	152, // 103: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	155, // 104: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	156, // 105: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
-	71,  // 106: spillway.v1.SearchUserResponse.messages:type_name -> spillway.v1.FoundMessage
-	74,  // 107: spillway.v1.SearchUserResponse.warehouses:type_name -> spillway.v1.LoadedWarehouse
-	150, // 108: spillway.v1.LoadedWarehouse.loaded_until_time:type_name -> google.protobuf.Timestamp
-	6,   // 109: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	143, // 110: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	88,  // 111: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
-	7,   // 112: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	150, // 113: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	37,  // 114: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
-	8,   // 115: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	150, // 116: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	150, // 117: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	37,  // 118: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	157, // 119: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	37,  // 120: spillway.v1.ExplainResponse.hold:type_name -> spillway.v1.Failure
-	93,  // 121: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
-	90,  // 122: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	155, // 123: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	158, // 124: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
-	159, // 125: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
-	160, // 126: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
-	96,  // 127: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	161, // 128: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 129: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	139, // 130: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	150, // 131: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	161, // 132: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	97,  // 133: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	100, // 134: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	140, // 135: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	104, // 136: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	97,  // 137: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	104, // 138: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	141, // 139: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
-	105, // 140: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
-	162, // 141: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
-	108, // 142: spillway.v1.DeleteTenantsResponse.backlogs:type_name -> spillway.v1.ExposedBacklog
-	97,  // 143: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	97,  // 144: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	114, // 145: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	143, // 146: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 147: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	113, // 148: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	113, // 149: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	113, // 150: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	113, // 151: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 152: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	113, // 153: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	142, // 154: spillway.v1.ValidateDefinitionsRequest.remove:type_name -> spillway.v1.ValidateDefinitionsRequest.RemoveEntry
-	122, // 155: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 156: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	143, // 157: spillway.v1.DefinitionVerdict.dedup_window:type_name -> google.protobuf.Duration
-	113, // 158: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	113, // 159: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	131, // 160: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 161: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	163, // 162: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 163: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	98,  // 164: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	120, // 165: spillway.v1.ValidateDefinitionsRequest.RemoveEntry.value:type_name -> spillway.v1.RemovedPaths
-	18,  // 166: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 167: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 168: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 169: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 170: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 171: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	34,  // 172: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	31,  // 173: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
-	164, // 174: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
-	165, // 175: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
-	166, // 176: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
-	167, // 177: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
-	38,  // 178: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	42,  // 179: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	45,  // 180: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	48,  // 181: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	51,  // 182: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	53,  // 183: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	56,  // 184: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	59,  // 185: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	61,  // 186: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	63,  // 187: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	66,  // 188: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	68,  // 189: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	72,  // 190: spillway.v1.AdminService.SearchUser:input_type -> spillway.v1.SearchUserRequest
-	76,  // 191: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	78,  // 192: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	80,  // 193: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	82,  // 194: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	84,  // 195: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	86,  // 196: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	89,  // 197: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	94,  // 198: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	91,  // 199: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	168, // 200: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	169, // 201: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	170, // 202: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
-	171, // 203: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
-	99,  // 204: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	102, // 205: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	106, // 206: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	109, // 207: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	111, // 208: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	172, // 209: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	173, // 210: spillway.v1.AdminService.RecordSync:input_type -> spillway.v1.RecordSyncRequest
-	174, // 211: spillway.v1.AdminService.ListLastSyncs:input_type -> spillway.v1.ListLastSyncsRequest
-	175, // 212: spillway.v1.AdminService.RecordTables:input_type -> spillway.v1.RecordTablesRequest
-	176, // 213: spillway.v1.AdminService.ListWarehouseTables:input_type -> spillway.v1.ListWarehouseTablesRequest
-	177, // 214: spillway.v1.AdminService.ForgetTables:input_type -> spillway.v1.ForgetTablesRequest
-	178, // 215: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	179, // 216: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	180, // 217: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	181, // 218: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
-	182, // 219: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	183, // 220: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
-	184, // 221: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	185, // 222: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	186, // 223: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	187, // 224: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
-	188, // 225: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	189, // 226: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	190, // 227: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	191, // 228: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	192, // 229: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	193, // 230: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	194, // 231: spillway.v1.AdminService.RecordScrub:input_type -> spillway.v1.RecordScrubRequest
-	115, // 232: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	117, // 233: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	123, // 234: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	125, // 235: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	127, // 236: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	129, // 237: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	119, // 238: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	195, // 239: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	196, // 240: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	197, // 241: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	198, // 242: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
-	199, // 243: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
-	200, // 244: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
-	201, // 245: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
-	202, // 246: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
-	203, // 247: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
-	204, // 248: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
-	205, // 249: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
-	206, // 250: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	207, // 251: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	208, // 252: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 253: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 254: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 255: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 256: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 257: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 258: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	35,  // 259: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	32,  // 260: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
-	209, // 261: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
-	210, // 262: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
-	211, // 263: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
-	212, // 264: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
-	39,  // 265: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	43,  // 266: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	46,  // 267: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	50,  // 268: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	52,  // 269: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	54,  // 270: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	57,  // 271: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	60,  // 272: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	62,  // 273: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	64,  // 274: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	67,  // 275: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	69,  // 276: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	73,  // 277: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
-	77,  // 278: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	79,  // 279: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	81,  // 280: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	83,  // 281: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	85,  // 282: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	87,  // 283: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	90,  // 284: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	95,  // 285: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	92,  // 286: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	213, // 287: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	214, // 288: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	215, // 289: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
-	216, // 290: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
-	101, // 291: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	103, // 292: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	107, // 293: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	110, // 294: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	112, // 295: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	217, // 296: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	218, // 297: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
-	219, // 298: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
-	220, // 299: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
-	221, // 300: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
-	222, // 301: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
-	223, // 302: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	224, // 303: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	225, // 304: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	226, // 305: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
-	227, // 306: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	228, // 307: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
-	229, // 308: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	230, // 309: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	231, // 310: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	232, // 311: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
-	233, // 312: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	234, // 313: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	235, // 314: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	236, // 315: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	237, // 316: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	238, // 317: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	239, // 318: spillway.v1.AdminService.RecordScrub:output_type -> spillway.v1.RecordScrubResponse
-	116, // 319: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	118, // 320: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	124, // 321: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	126, // 322: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	128, // 323: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	130, // 324: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	121, // 325: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	240, // 326: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	241, // 327: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	242, // 328: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	243, // 329: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
-	244, // 330: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
-	245, // 331: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
-	246, // 332: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
-	247, // 333: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
-	248, // 334: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
-	249, // 335: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
-	250, // 336: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
-	251, // 337: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	252, // 338: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	253, // 339: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	253, // [253:340] is the sub-list for method output_type
-	166, // [166:253] is the sub-list for method input_type
-	166, // [166:166] is the sub-list for extension type_name
-	166, // [166:166] is the sub-list for extension extendee
-	0,   // [0:166] is the sub-list for field type_name
+	150, // 59: spillway.v1.DestinationStats.last_eviction_time:type_name -> google.protobuf.Timestamp
+	150, // 60: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	151, // 61: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	4,   // 62: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
+	40,  // 63: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
+	41,  // 64: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
+	36,  // 65: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
+	44,  // 66: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
+	150, // 67: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 68: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	152, // 69: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	47,  // 70: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
+	44,  // 71: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
+	150, // 72: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	150, // 73: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	49,  // 74: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	49,  // 75: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	55,  // 76: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	150, // 77: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	58,  // 78: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	150, // 79: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	150, // 80: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	37,  // 81: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	143, // 82: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	65,  // 83: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	150, // 84: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 85: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	150, // 86: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	152, // 87: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	37,  // 88: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	5,   // 89: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
+	150, // 90: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	90,  // 91: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	150, // 92: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	150, // 93: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	75,  // 94: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	150, // 95: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	71,  // 96: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	70,  // 97: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
+	153, // 98: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
+	154, // 99: spillway.v1.MissedTarget.warehouse_progress:type_name -> spillway.v1.WarehouseProgress
+	5,   // 100: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
+	90,  // 101: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	150, // 102: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	150, // 103: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	152, // 104: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	155, // 105: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	156, // 106: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	71,  // 107: spillway.v1.SearchUserResponse.messages:type_name -> spillway.v1.FoundMessage
+	74,  // 108: spillway.v1.SearchUserResponse.warehouses:type_name -> spillway.v1.LoadedWarehouse
+	150, // 109: spillway.v1.LoadedWarehouse.loaded_until_time:type_name -> google.protobuf.Timestamp
+	6,   // 110: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
+	143, // 111: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	88,  // 112: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	7,   // 113: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
+	150, // 114: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	37,  // 115: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	8,   // 116: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
+	150, // 117: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	150, // 118: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	37,  // 119: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	157, // 120: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	37,  // 121: spillway.v1.ExplainResponse.hold:type_name -> spillway.v1.Failure
+	93,  // 122: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	90,  // 123: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	155, // 124: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	158, // 125: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	159, // 126: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	160, // 127: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
+	96,  // 128: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	161, // 129: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	14,  // 130: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	139, // 131: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	150, // 132: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	161, // 133: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	97,  // 134: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	100, // 135: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	140, // 136: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	104, // 137: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	97,  // 138: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	104, // 139: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	141, // 140: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	105, // 141: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
+	162, // 142: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
+	108, // 143: spillway.v1.DeleteTenantsResponse.backlogs:type_name -> spillway.v1.ExposedBacklog
+	97,  // 144: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	97,  // 145: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	114, // 146: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	143, // 147: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	9,   // 148: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	113, // 149: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	113, // 150: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	113, // 151: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	113, // 152: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	10,  // 153: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	113, // 154: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	142, // 155: spillway.v1.ValidateDefinitionsRequest.remove:type_name -> spillway.v1.ValidateDefinitionsRequest.RemoveEntry
+	122, // 156: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	17,  // 157: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	143, // 158: spillway.v1.DefinitionVerdict.dedup_window:type_name -> google.protobuf.Duration
+	113, // 159: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	113, // 160: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	131, // 161: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	14,  // 162: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	163, // 163: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 164: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	98,  // 165: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	120, // 166: spillway.v1.ValidateDefinitionsRequest.RemoveEntry.value:type_name -> spillway.v1.RemovedPaths
+	18,  // 167: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	20,  // 168: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	22,  // 169: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	25,  // 170: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	27,  // 171: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	29,  // 172: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	34,  // 173: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	31,  // 174: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
+	164, // 175: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
+	165, // 176: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
+	166, // 177: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
+	167, // 178: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
+	38,  // 179: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	42,  // 180: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	45,  // 181: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	48,  // 182: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	51,  // 183: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	53,  // 184: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	56,  // 185: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	59,  // 186: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	61,  // 187: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	63,  // 188: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	66,  // 189: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	68,  // 190: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	72,  // 191: spillway.v1.AdminService.SearchUser:input_type -> spillway.v1.SearchUserRequest
+	76,  // 192: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	78,  // 193: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	80,  // 194: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	82,  // 195: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	84,  // 196: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	86,  // 197: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	89,  // 198: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	94,  // 199: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	91,  // 200: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	168, // 201: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	169, // 202: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	170, // 203: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
+	171, // 204: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
+	99,  // 205: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	102, // 206: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	106, // 207: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	109, // 208: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	111, // 209: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	172, // 210: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	173, // 211: spillway.v1.AdminService.RecordSync:input_type -> spillway.v1.RecordSyncRequest
+	174, // 212: spillway.v1.AdminService.ListLastSyncs:input_type -> spillway.v1.ListLastSyncsRequest
+	175, // 213: spillway.v1.AdminService.RecordTables:input_type -> spillway.v1.RecordTablesRequest
+	176, // 214: spillway.v1.AdminService.ListWarehouseTables:input_type -> spillway.v1.ListWarehouseTablesRequest
+	177, // 215: spillway.v1.AdminService.ForgetTables:input_type -> spillway.v1.ForgetTablesRequest
+	178, // 216: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	179, // 217: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	180, // 218: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	181, // 219: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
+	182, // 220: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	183, // 221: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
+	184, // 222: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	185, // 223: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	186, // 224: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	187, // 225: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
+	188, // 226: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	189, // 227: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	190, // 228: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	191, // 229: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	192, // 230: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	193, // 231: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	194, // 232: spillway.v1.AdminService.RecordScrub:input_type -> spillway.v1.RecordScrubRequest
+	115, // 233: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	117, // 234: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	123, // 235: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	125, // 236: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	127, // 237: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	129, // 238: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	119, // 239: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	195, // 240: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	196, // 241: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	197, // 242: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	198, // 243: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
+	199, // 244: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
+	200, // 245: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
+	201, // 246: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
+	202, // 247: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
+	203, // 248: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
+	204, // 249: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
+	205, // 250: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
+	206, // 251: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	207, // 252: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	208, // 253: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	19,  // 254: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	21,  // 255: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	23,  // 256: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	26,  // 257: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	28,  // 258: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	30,  // 259: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	35,  // 260: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	32,  // 261: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
+	209, // 262: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
+	210, // 263: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
+	211, // 264: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
+	212, // 265: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
+	39,  // 266: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	43,  // 267: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	46,  // 268: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	50,  // 269: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	52,  // 270: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	54,  // 271: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	57,  // 272: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	60,  // 273: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	62,  // 274: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	64,  // 275: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	67,  // 276: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	69,  // 277: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	73,  // 278: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
+	77,  // 279: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	79,  // 280: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	81,  // 281: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	83,  // 282: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	85,  // 283: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	87,  // 284: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	90,  // 285: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	95,  // 286: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	92,  // 287: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	213, // 288: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	214, // 289: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	215, // 290: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
+	216, // 291: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	101, // 292: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	103, // 293: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	107, // 294: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	110, // 295: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	112, // 296: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	217, // 297: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	218, // 298: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
+	219, // 299: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
+	220, // 300: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
+	221, // 301: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
+	222, // 302: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
+	223, // 303: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	224, // 304: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	225, // 305: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	226, // 306: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
+	227, // 307: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	228, // 308: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
+	229, // 309: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	230, // 310: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	231, // 311: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	232, // 312: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
+	233, // 313: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	234, // 314: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	235, // 315: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	236, // 316: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	237, // 317: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	238, // 318: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	239, // 319: spillway.v1.AdminService.RecordScrub:output_type -> spillway.v1.RecordScrubResponse
+	116, // 320: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	118, // 321: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	124, // 322: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	126, // 323: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	128, // 324: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	130, // 325: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	121, // 326: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	240, // 327: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	241, // 328: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	242, // 329: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	243, // 330: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
+	244, // 331: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
+	245, // 332: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
+	246, // 333: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
+	247, // 334: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
+	248, // 335: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
+	249, // 336: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
+	250, // 337: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
+	251, // 338: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	252, // 339: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	253, // 340: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	254, // [254:341] is the sub-list for method output_type
+	167, // [167:254] is the sub-list for method input_type
+	167, // [167:167] is the sub-list for extension type_name
+	167, // [167:167] is the sub-list for extension extendee
+	0,   // [0:167] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }

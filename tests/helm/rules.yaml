@@ -89,6 +89,8 @@ tests:
         values: '9x120'
       - series: 'spillway_messages_overflowed_total{job="spillway",instance="a",destination="d"}'
         values: '9x120'
+      - series: 'spillway_dead_letters_evicted_total{job="spillway",instance="a",destination="d"}'
+        values: '9x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.99x120'
       - series: 'spillway_ingest_ready{job="spillway-ingest",instance="f"}'
@@ -254,6 +256,8 @@ tests:
         values: '0+60x120'
       - series: 'spillway_messages_overflowed_total{job="spillway",instance="a",destination="d"}'
         values: '0+1x120'
+      - series: 'spillway_dead_letters_evicted_total{job="spillway",instance="a",destination="d"}'
+        values: '0+1x120'
       - series: 'spillway_fairness_index{job="spillway",instance="a",destination="d"}'
         values: '0.2x120'
       - series: 'spillway_archive_broker_reachable{job="spillway-archiver",instance="e",destination="archive"}'
@@ -339,6 +343,8 @@ tests:
           - labels: '{alertname="SpillwayCopiesSkipped"}'
             value: 1
           - labels: '{alertname="SpillwayDeadLetters"}'
+            value: 1
+          - labels: '{alertname="SpillwayDeadLettersEvicted"}'
             value: 1
           - labels: '{alertname="SpillwayDeliveriesFail"}'
             value: 1

@@ -1090,6 +1090,9 @@ class DestinationStats:
     last_overflow_time: datetime | None = None
     queues_held: int = 0  # Queues whose first message violates the tracking plan.
     hold: Failure | None = None  # Why and since when one of those is held.
+    dead_letters_evicted_total: int = 0  # Dead letters deleted because their own quota was full.
+    # When that last happened, or None if it has not since the nodes started.
+    last_eviction_time: datetime | None = None
 
 
 class DestinationOrder(enum.Enum):

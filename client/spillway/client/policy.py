@@ -34,8 +34,8 @@ class Retention:
     """A storage quota. While it is exceeded, producers get ResourceExhausted. None means no
     limit."""
 
-    # Maximum size of the backlog and dead letters. At this size, new messages are rejected from the
-    # tenants that fill the quota
+    # Maximum size of the backlog, and of dead letters unless they have their own quota. At this
+    # size, new messages are rejected from the tenants that fill the quota
     bytes_max: int | None = None
     # Reject a tenant's new messages while its oldest queued message is older than this (1 s to 366
     # days)

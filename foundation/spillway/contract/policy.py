@@ -172,7 +172,8 @@ FIELDS = named(
                 most=BYTES_MAX,
                 option="--bytes-max",
                 help=(
-                    "Maximum size of the backlog and dead letters. At this size, new messages are "
+                    "Maximum size of the backlog, and of dead letters unless they have their own "
+                    "quota. At this size, new messages are "
                     "rejected from the tenants that fill the quota"
                 ),
             ),

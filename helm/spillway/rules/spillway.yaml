@@ -247,6 +247,15 @@ groups:
           summary: '{{ $labels.destination }}: {{ $value | humanize }} new dead letters in 15 minutes'
           description: 'These messages could not be delivered. You can list and redrive them.'
           runbook_url: docs/operate/runbook.md#dead-letters-grow
+      - alert: SpillwayDeadLettersEvicted
+        expr: >-
+          sum by (namespace, job, destination) ((spillway_dead_letters_evicted_total unless spillway_dead_letters_evicted_total offset 15m and on (namespace, job, instance) (spillway_node_info offset 15m or process_start_time_seconds > time() - 900)) or increase(spillway_dead_letters_evicted_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.destination }}: {{ $value | humanize }} dead letters were deleted in 15 minutes'
+          description: 'The quota of dead letters is full, so new ones displace the oldest. Those can no longer be redriven.'
+          runbook_url: docs/operate/runbook.md#dead-letters-evicted
       - alert: SpillwayDeliveriesFail
         expr: >-
           sum by (namespace, job, destination) (rate(spillway_messages_retried_total[10m])) / sum by (namespace, job, destination) (rate(spillway_messages_leased_total[10m])) > 0.3 unless on (namespace, destination) (spillway_dispatcher_relay_down == 1 and on (namespace, destination) spillway_parked == 1)

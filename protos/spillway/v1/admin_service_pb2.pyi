@@ -435,7 +435,9 @@ class _OverBudgetEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OverBudget
     OVER_BUDGET_REFUSE: _OverBudget.ValueType  # 1
     """The record is rejected with OVER_BUDGET, and no target gets a copy."""
     OVER_BUDGET_SKIP: _OverBudget.ValueType  # 2
-    """The other targets get their copies. This one gets none, and counts it in `overflowed_total`."""
+    """The other targets get their copies. This one gets none, and counts it in `overflowed_total`.
+    Its dead letters have a quota of their own, beyond which the oldest are deleted.
+    """
 
 class OverBudget(_OverBudget, metaclass=_OverBudgetEnumTypeWrapper):
     """Says what a route does while a target is over its storage quota."""
@@ -445,7 +447,9 @@ OVER_BUDGET_UNSPECIFIED: OverBudget.ValueType  # 0
 OVER_BUDGET_REFUSE: OverBudget.ValueType  # 1
 """The record is rejected with OVER_BUDGET, and no target gets a copy."""
 OVER_BUDGET_SKIP: OverBudget.ValueType  # 2
-"""The other targets get their copies. This one gets none, and counts it in `overflowed_total`."""
+"""The other targets get their copies. This one gets none, and counts it in `overflowed_total`.
+Its dead letters have a quota of their own, beyond which the oldest are deleted.
+"""
 Global___OverBudget: _TypeAlias = OverBudget  # noqa: Y015
 
 @_typing.final
@@ -1906,6 +1910,8 @@ class DestinationStats(_message.Message):
     LAST_OVERFLOW_TIME_FIELD_NUMBER: _builtins.int
     QUEUES_HELD_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_EVICTED_TOTAL_FIELD_NUMBER: _builtins.int
+    LAST_EVICTION_TIME_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Messages that are stored and neither acknowledged nor dead letters."""
     leased: _builtins.int
@@ -1964,6 +1970,10 @@ class DestinationStats(_message.Message):
     """Queues that wait because their first message violates the tracking plan. They are not among
     `queues_stuck`. Since 0.8.0.
     """
+    dead_letters_evicted_total: _builtins.int
+    """All dead letters that were ever deleted because their own quota was full; see OverBudget. Since
+    0.9.0.
+    """
     @_builtins.property
     def oldest_enqueue_time(self) -> _timestamp_pb2.Timestamp:
         """When the oldest message of the ready and leased queues was stored; unset if there is none."""
@@ -1994,6 +2004,12 @@ class DestinationStats(_message.Message):
     @_builtins.property
     def hold(self) -> Global___Failure:
         """Why and since when one of those queues is held; unset if there is none. Since 0.8.0."""
+
+    @_builtins.property
+    def last_eviction_time(self) -> _timestamp_pb2.Timestamp:
+        """When `dead_letters_evicted_total` last grew; unset if it has not since the nodes started. Since
+        0.9.0.
+        """
 
     def __init__(
         self,
@@ -2031,10 +2047,12 @@ class DestinationStats(_message.Message):
         last_overflow_time: _timestamp_pb2.Timestamp | None = ...,
         queues_held: _builtins.int = ...,
         hold: Global___Failure | None = ...,
+        dead_letters_evicted_total: _builtins.int = ...,
+        last_eviction_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["enqueue_floor_time", b"enqueue_floor_time", "hold", b"hold", "last_failure", b"last_failure", "last_overflow_time", b"last_overflow_time", "oldest_enqueue_time", b"oldest_enqueue_time", "parked_until_time", b"parked_until_time", "stuck_since_time", b"stuck_since_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["enqueue_floor_time", b"enqueue_floor_time", "hold", b"hold", "last_eviction_time", b"last_eviction_time", "last_failure", b"last_failure", "last_overflow_time", b"last_overflow_time", "oldest_enqueue_time", b"oldest_enqueue_time", "parked_until_time", b"parked_until_time", "stuck_since_time", b"stuck_since_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_per_second", b"acked_per_second", "acked_total", b"acked_total", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters", b"dead_letters", "deduplicated_total", b"deduplicated_total", "discarded_total", b"discarded_total", "enqueue_floor_time", b"enqueue_floor_time", "enqueued_total", b"enqueued_total", "expired_total", b"expired_total", "hold", b"hold", "last_failure", b"last_failure", "last_overflow_time", b"last_overflow_time", "leased", b"leased", "leases_limit", b"leases_limit", "message_bytes", b"message_bytes", "messages", b"messages", "oldest_enqueue_time", b"oldest_enqueue_time", "overflowed_total", b"overflowed_total", "parked_tenants", b"parked_tenants", "parked_until_time", b"parked_until_time", "paused", b"paused", "purged_total", b"purged_total", "queues", b"queues", "queues_held", b"queues_held", "queues_leased", b"queues_leased", "queues_ready", b"queues_ready", "queues_stuck", b"queues_stuck", "queues_waiting", b"queues_waiting", "redriven_total", b"redriven_total", "retried_total", b"retried_total", "stuck_since_time", b"stuck_since_time", "ttl_expired_total", b"ttl_expired_total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked_per_second", b"acked_per_second", "acked_total", b"acked_total", "consumers", b"consumers", "dead_lettered_total", b"dead_lettered_total", "dead_letters", b"dead_letters", "dead_letters_evicted_total", b"dead_letters_evicted_total", "deduplicated_total", b"deduplicated_total", "discarded_total", b"discarded_total", "enqueue_floor_time", b"enqueue_floor_time", "enqueued_total", b"enqueued_total", "expired_total", b"expired_total", "hold", b"hold", "last_eviction_time", b"last_eviction_time", "last_failure", b"last_failure", "last_overflow_time", b"last_overflow_time", "leased", b"leased", "leases_limit", b"leases_limit", "message_bytes", b"message_bytes", "messages", b"messages", "oldest_enqueue_time", b"oldest_enqueue_time", "overflowed_total", b"overflowed_total", "parked_tenants", b"parked_tenants", "parked_until_time", b"parked_until_time", "paused", b"paused", "purged_total", b"purged_total", "queues", b"queues", "queues_held", b"queues_held", "queues_leased", b"queues_leased", "queues_ready", b"queues_ready", "queues_stuck", b"queues_stuck", "queues_waiting", b"queues_waiting", "redriven_total", b"redriven_total", "retried_total", b"retried_total", "stuck_since_time", b"stuck_since_time", "ttl_expired_total", b"ttl_expired_total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

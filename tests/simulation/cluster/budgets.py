@@ -35,6 +35,7 @@ def skipped(world: World, stored: Container[tuple[bytes, bytes]]) -> set[tuple[b
     notice waiting on every replica."""
     found = set()
     for number, observer in world.observers.items():
+        _check_evictions(world, observer.evicted)
         missed: Counter[bytes] = Counter()
         routed = [
             OutboxRecord([], list(copy_plan.skipped), name.partition(b"\0")[2], body)
@@ -83,3 +84,16 @@ def skipped(world: World, stored: Container[tuple[bytes, bytes]]) -> set[tuple[b
                     f"{owed}",
                 )
     return found
+
+
+def _check_evictions(world: World, evicted: Counter[bytes]) -> None:
+    """Checks that a shard has evicted only dead letters of FULL, and only if a route skips it."""
+    skips = world.options.subscriptions or any(
+        target.over_budget == admin.OVER_BUDGET_SKIP
+        for route in world.routes
+        for target in route.targets
+    )
+    allowed = evicted[FULL.encode()] if world.options.budgets and skips else 0
+    if evicted.total() != allowed:
+        raise Violation("budget", f"dead letters without their own quota were evicted: {evicted}")
+    world.counts["dead letters evicted"] += allowed

@@ -56,9 +56,10 @@ class Observer:
         self.bodies: dict[int, tuple[bytes, bytes]] = {}
         # (producer, number) -> how often it was stored.
         self.stored: Counter[tuple[str, int]] = Counter()
+        self.evicted: Counter[bytes] = Counter()  # dead letters, by destination
         self.redriven: set[int] = set()  # sequences that have come back from the dead letters
         self.filtered: set[int] = set()  # sequences that their tenant's filter removed
-        # Sequence -> how it left: acked, skipped, dead, discarded, purged.
+        # Sequence -> how it left: acked, skipped, dead, discarded, purged, evicted.
         self.gone: dict[int, str] = {}
         # Sequence -> when it failed, and when and how it left, unless by a purge.
         self.outcomes: dict[int, list[tuple[int, str]]] = {}
@@ -325,9 +326,15 @@ class Observer:
                 back.setdefault(dead[key][0], []).append(sequence)
         for name, sequences in back.items():
             self.history.append(Back(name, tuple(sequences)))
-        for key in entry.dead_purges:
-            if key in dead:
-                self.gone[sequence_of(key)] = "purged"
+        notes = getattr(entry, "notes", None)
+        removed = {key for key, done in zip(entry.redrives, out.redriven, strict=True) if done}
+        for at, key in enumerate(entry.dead_purges):
+            if key not in dead or key in removed:
+                continue
+            removed.add(key)
+            is_evicted = notes is not None and at in notes.evicted
+            self.gone[sequence_of(key)] = "evicted" if is_evicted else "purged"
+            self.evicted[dead[key][0].split(b"\0")[0]] += is_evicted
 
     def ordered(self) -> list[Event]:
         """Returns the history of the queues that promise order. The outbox does not, as its shard
@@ -412,9 +419,17 @@ class Observer:
             c = shard.counters.get(name)
             totals = naive.totals
             found = (
-                (0,) * 6
+                (0,) * 7
                 if c is None
-                else (c.messages, c.enqueued, c.acked, c.dead_lettered, c.expired, c.purged)
+                else (
+                    c.messages,
+                    c.enqueued,
+                    c.acked,
+                    c.dead_lettered,
+                    c.expired,
+                    c.purged,
+                    c.evicted,
+                )
             )
             wanted = (
                 left[name],
@@ -422,12 +437,13 @@ class Observer:
                     totals[name, what]
                     for what in ("enqueued", "acked", "dead", "expired", "purged")
                 ),
+                self.evicted[name],
             )
             if found != wanted:
                 raise Violation(
                     "I7",
                     f"shard {self.shard} on {node}, destination {name!r}: waiting, enqueued, "
-                    f"acked, dead, expired and purged are {found}, must be {wanted}",
+                    f"acked, dead, expired, purged and evicted are {found}, must be {wanted}",
                 )
 
 

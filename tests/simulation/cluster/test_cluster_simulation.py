@@ -71,6 +71,13 @@ def test_skipped_copies_are_counted_once_and_their_notices_kept_whatever_fails()
     assert any(World(seed, options).run()["copies skipped"] for seed in range(5))
 
 
+def test_evicted_dead_letters_are_accounted_for_whatever_fails() -> None:
+    options = Options(
+        budgets=True, routes=True, seconds=6.0, success=0.2, faults={"kill_leader": 1.0}
+    )
+    assert any(World(seed, options).run()["dead letters evicted"] for seed in range(5, 35))
+
+
 @pytest.mark.parametrize("upgrade_at", [0.3, 1.0])
 def test_retained_messages_add_up_below_the_level_of_blocks_and_across_it(
     upgrade_at: float,

@@ -225,6 +225,7 @@ class World:
         self.node.meta.directory.routes[source] = Route(
             source, 1, tuple(t if isinstance(t, Target) else Target(t) for t in targets)
         )
+        self.node.meta.directory.routes_revision += 1
         self._meta_changed()
 
     def _meta_changed(self) -> None:

@@ -174,11 +174,12 @@ def test_lines_for_monitors_stay_whole_whatever_names_are() -> None:
 
 
 @pytest.mark.parametrize(("minutes", "level"), [(59, Level.WARNING), (61, Level.OK)])
-def test_skipped_copies_are_a_warning_for_an_hour(minutes: int, level: Level) -> None:
+@pytest.mark.parametrize("field", ["last_overflow_time", "last_eviction_time"])
+def test_skipped_copies_and_evictions_are_a_warning_for_an_hour(
+    field: str, minutes: int, level: Level
+) -> None:
     """They are one even if nothing waits any longer."""
-    stats = dataclasses.replace(
-        STATS, messages=0, overflowed_total=3, last_overflow_time=NOW - timedelta(minutes=minutes)
-    )
+    stats = dataclasses.replace(STATS, messages=0, **{field: NOW - timedelta(minutes=minutes)})
     assert worst(judge(FINE, reports(d=stats), NEVER, NOW)) is level
 
 

@@ -316,6 +316,9 @@ class Notes(Operation):
     # are in the overflow of an import from Kafka.
     unbilled: list[Subject] = []
     tables: list[Change] = []
+    # From here on, fields need level 9. This one has the positions of the `dead_purges` that a
+    # quota has caused, and no operator.
+    evicted: list[int] = []
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -362,7 +365,7 @@ class HeadsEntry(Entry):
     notes: Notes | None = None
 
 
-_NOTES_OF_LEVELS = 3, 6, 15, 20  # how many fields `Notes` has at the feature levels 4 to 7
+_NOTES_OF_LEVELS = 3, 6, 15, 20, 25  # how many fields `Notes` has at the feature levels 4 to 8
 _COPY_PLAN_FIELDS_OF_LEVEL_6 = 6
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode

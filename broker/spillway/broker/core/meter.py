@@ -12,7 +12,7 @@ from spillway.system.telemetry.metrics import Histogram
 OUTCOMES = ("", *(outcomes.OUTCOMES[number].name for number in sorted(outcomes.OUTCOMES)))
 """Names of outcomes by their number in `entry`."""
 # How many counters of shards a meter adds up. `telemetry.meters.FIELDS` lists them.
-TOTALS = 11
+TOTALS = 12
 
 
 class Meter:

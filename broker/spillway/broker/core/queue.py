@@ -48,6 +48,8 @@ class Counters:
         "dirty",
         "discarded",
         "enqueued",
+        "evicted",
+        "evicted_ms",
         "expired",
         "held",
         "leased",
@@ -93,6 +95,8 @@ class Counters:
         # the checks for outages read it.
         self.shared_ms = 0
         self.overflowed_ms = 0  # when a route last left out a copy; not stored
+        self.evicted = 0  # dead letters that were deleted because their quota was full
+        self.evicted_ms = 0  # when that last happened; not stored
         self.dirty = False  # differ from their row
         # Collects metrics. It is set only while this node leads the shard and metrics are on.
         self.meter: Meter | None = None

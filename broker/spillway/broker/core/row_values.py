@@ -86,6 +86,17 @@ class StatsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     overflowed: Number = 0
 
 
+EVICTED_VERSION = 2
+
+
+class EvictedStatsRow(StatsRow):
+    """The counters of a destination that has evicted dead letters. Others keep the shape of older
+    nodes."""
+
+    version: Annotated[int, msgspec.Meta(ge=EVICTED_VERSION, le=EVICTED_VERSION)]
+    evicted: Number = 0
+
+
 class TenantRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """What one tenant of a destination has waiting in a shard."""
 

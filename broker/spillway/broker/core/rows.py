@@ -95,7 +95,7 @@ from spillway.broker.core.queue_names import (
     join_subject,
     prefix_of,
 )
-from spillway.broker.core.row_values import QUARANTINED_VERSION, Quarantine
+from spillway.broker.core.row_values import EVICTED_VERSION, QUARANTINED_VERSION, Quarantine
 from spillway.broker.core.row_values import VERSION as VERSION
 from spillway.broker.core.row_values import AccountRow as AccountRow
 from spillway.broker.core.row_values import AttemptsRow as AttemptsRow
@@ -107,6 +107,7 @@ from spillway.broker.core.row_values import CountsDayRow as CountsDayRow
 from spillway.broker.core.row_values import CountsJournalRow as CountsJournalRow
 from spillway.broker.core.row_values import DeadRow as DeadRow
 from spillway.broker.core.row_values import DueIdsRow as DueIdsRow
+from spillway.broker.core.row_values import EvictedStatsRow as EvictedStatsRow
 from spillway.broker.core.row_values import HealthRow as HealthRow
 from spillway.broker.core.row_values import MeteringRow as MeteringRow
 from spillway.broker.core.row_values import PlacedRow as PlacedRow
@@ -241,6 +242,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
         QueueRow,
         QuarantinedRow,
         StatsRow,
+        EvictedStatsRow,
         TenantRow,
         ProducerRow,
         CopierRow,
@@ -320,11 +322,27 @@ def with_quarantine(
     return QuarantinedRow(**fields)
 
 
+def decode_stats(value: bytes) -> StatsRow:
+    """Returns the row of a destination's counters, in either shape. Raises CorruptEntry."""
+    if version_of(value) == EVICTED_VERSION:
+        return decode_row(EvictedStatsRow, value)
+    return decode_row(StatsRow, value)
+
+
+def with_evicted(row: StatsRow, evicted: int) -> EvictedStatsRow:
+    """Returns the counters of a destination that has evicted dead letters."""
+    fields = msgspec.structs.asdict(row)
+    fields.update(version=EVICTED_VERSION, evicted=evicted)
+    return EvictedStatsRow(**fields)
+
+
 def _decoding_error(kind: type, value: bytes, error: Exception) -> CorruptEntry:
     version = version_of(value)
     newest = _SETTINGS_VERSION if kind is TenantSettings else VERSION
     if kind is QuarantinedRow:
         newest = QUARANTINED_VERSION
+    elif kind is EvictedStatsRow:
+        newest = EVICTED_VERSION
     if version is not None and not VERSION <= version <= newest:
         return CorruptEntry(
             f"a {kind.__name__} has version {version}; this node reads "

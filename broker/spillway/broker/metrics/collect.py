@@ -70,6 +70,7 @@ _TOTALS = dict(
             registry.PURGED,
             registry.REDRIVEN,
             registry.EXPIRATIONS,
+            registry.EVICTED,
         ),
         strict=True,
     )

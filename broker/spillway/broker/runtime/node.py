@@ -27,6 +27,7 @@ from spillway.broker.runtime.destinations.warehouses import (
     warehouse_of,
 )
 from spillway.broker.runtime.jobs.backup import Backups
+from spillway.broker.runtime.jobs.dead_letter_eviction import DeadLetterEviction
 from spillway.broker.runtime.jobs.erasure.driver import Driver
 from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.scrubber import Scrubber
@@ -268,6 +269,9 @@ class Node:
         self.storage_quotas = StorageQuotas(
             context, self.backlog_sizes, self.reports, self.disk_share, self.settings
         )
+        self.eviction = DeadLetterEviction(
+            context, shards, self.backlog_sizes, self.reports, self.storage_quotas, self.disk_share
+        )
         self.disk = Disk(config)
         self.load = Load()
         self.mapping_checks = MappingChecks(admission)
@@ -463,6 +467,7 @@ class Node:
             self.mover.run(),
             self.demotions.run(),
             self.reclaimer.run(),
+            self.eviction.run(),
         ):
             self._tasks.append(self.context.start(job))
 

@@ -43,6 +43,7 @@ FIELDS = (
     "purged",
     "redriven",
     "expired",
+    "evicted",
 )
 _values = attrgetter(*FIELDS)
 _OTHER_NAME = encode_destination(OTHER)

@@ -115,6 +115,12 @@ PURGED = _counter(
 REDRIVEN = _counter(
     "spillway_messages_redriven_total", "{message}", "Dead letters redriven.", "destination"
 )
+EVICTED = _counter(
+    "spillway_dead_letters_evicted_total",
+    "{message}",
+    "Dead letters deleted because their quota was full.",
+    "destination",
+)
 EXPIRATIONS = _counter(
     "spillway_lease_expirations_total", "{lease}", "Leases that expired.", "destination"
 )

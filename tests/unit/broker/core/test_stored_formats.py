@@ -37,6 +37,7 @@ SHAPES = {
     row_values.QueueRow: ([1, 1, 1, 1, 1, 1], [0, 0, 0, 0, "", None, None, 0]),
     row_values.QuarantinedRow: ([2, 1, 1, 1, 1, 1], [0, 0, 0, 0, "", None, None, 0, None, 0]),
     row_values.StatsRow: ([1, 1, 1, 1, 1, 1, 1, 1, 1], [None, 0, 0, 0, 0, 0, 0]),
+    row_values.EvictedStatsRow: ([2, 1, 1, 1, 1, 1, 1, 1, 1], [None, 0, 0, 0, 0, 0, 0, 0]),
     row_values.TenantRow: ([1, 1, 1], []),
     row_values.AccountRow: ([1, 1, 1, 1, 1, 1], []),
     row_values.ProducerRow: ([1, 1, 1], []),
@@ -108,6 +109,7 @@ SHAPES = {
             [],
             [],
             False,
+            [],
             [],
             [],
         ],
@@ -193,7 +195,7 @@ def test_an_entry_is_written_in_the_oldest_shape_that_can_hold_it(fields, writte
 
 
 @pytest.mark.parametrize(
-    ("last", "length"), [(3, 6), (5, 6), (6, 15), (14, 15), (15, 20), (19, 20), (20, 25)]
+    ("last", "length"), [(3, 6), (5, 6), (6, 15), (14, 15), (15, 20), (19, 20), (20, 25), (24, 25)]
 )
 def test_notes_end_with_the_last_field_of_the_level_that_they_need(last, length):
     notes = entry.Notes([], [], [])

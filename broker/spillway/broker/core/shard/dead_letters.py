@@ -25,6 +25,7 @@ from spillway.broker.core.queue_names import (
     prefix_of,
     tenant_subject_of,
 )
+from spillway.broker.core.shard.accounts import overhead_of
 from spillway.broker.core.shard.deliveries import records
 from spillway.broker.core.shard.deliveries.log import DeliveryLog
 from spillway.broker.core.shard.effects import DEAD_LETTERED, DISCARDED, Effects
@@ -179,11 +180,10 @@ class DeadLetters(StoredPart):
                 # Only the head was ever tried.
                 attempts = 0
             # The messages leave the backlog below, so only this keeps them in storage quotas.
-            self._usage.accounts.add_dead(
-                queue.key,
-                effects.index,
-                count,
-                sum([len(message.body) + len(reason) for message in messages]),
+            size = sum([len(message.body) + len(reason) for message in messages])
+            self._usage.accounts.add_dead(queue.key, effects.index, count, size)
+            effects.dead_bytes.append(
+                (queue.tenant.subject, size + count * overhead_of(len(queue.key)))
             )
             self._new_keys = None
             # Lists and searches skip a destination whose `dead` is 0, and a deletion or a move
@@ -260,6 +260,16 @@ class DeadLetters(StoredPart):
         for key in found:
             self.purge(key)
 
+    def purge_all(self, keys: list[bytes], effects: Effects, evicted: list[int]) -> None:
+        """Removes dead letters. Those at the positions `evicted` count as lost to their quota."""
+        counted = set(evicted)
+        for at, key in enumerate(keys):
+            rows.check_dead(key)
+            if self.purge(key) and at in counted:
+                counters = self._usage.of(destination_of(Subject(key[len(rows.DEAD) :])))
+                counters.evicted += 1
+                counters.evicted_ms = effects.wall_ms
+
     def purge(self, key: bytes) -> bool:
         """Removes a dead letter. Returns whether it was there."""
         letter = self.get(key)
@@ -273,6 +283,11 @@ class DeadLetters(StoredPart):
                 letter.queue, letter.dead_at, -1, -len(letter.body) - len(letter.reason)
             )
         return letter is not None
+
+
+def charge_of(letter: rows.DeadRow) -> int:
+    """Returns the bytes that a dead letter counts for in a storage quota."""
+    return len(letter.body) + len(letter.reason) + overhead_of(len(letter.queue))
 
 
 def _marked(body: bytes) -> bytes:

@@ -43,6 +43,7 @@ class Effects:
         "base",
         "breakers",
         "counted",
+        "dead_bytes",
         "delayed",
         "dropped",
         "duplicates",
@@ -97,6 +98,8 @@ class Effects:
         self.counted: list[tuple[Subject, int, int]] = []
         # (tenant's subject, one of the reasons in `drops`, how many).
         self.dropped: list[tuple[Subject, int, int]] = []
+        # (tenant's subject, what its new dead letters count for in a storage quota).
+        self.dead_bytes: list[tuple[Subject, int]] = []
 
         self.ready: list[QueueName] = []  # queues that may be leased now
         self.delayed: list[tuple[int, QueueName]] = []  # (ms since 1970, queue): ready then

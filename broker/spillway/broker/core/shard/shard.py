@@ -406,9 +406,10 @@ class Shard:
             self._dead_letters.redrive(
                 entry.redrives, effects, [] if notes is None else notes.marked
             )
-        for key in entry.dead_purges:
-            rows.check_dead(key)
-            self._dead_letters.purge(key)
+        if entry.dead_purges:
+            self._dead_letters.purge_all(
+                entry.dead_purges, effects, [] if notes is None else notes.evicted
+            )
         for subject, copies in entry.overflows + effects.overflows:
             self._count_skipped_copies(subject, copies, effects)
         delivered = effects.acked

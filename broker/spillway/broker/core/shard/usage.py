@@ -83,7 +83,7 @@ class Usage:
         self.held = 0  # of all counters
 
         for key, value in view.scan(rows.STATS, rows.prefix_end(rows.STATS)):
-            row = rows.decode_row(rows.StatsRow, value)
+            row = rows.decode_stats(value)
             destination = DestinationName(Subject(key[1:]))
             decoded("a destination", destination)
             counters = self.counters[destination] = Counters(destination)
@@ -101,6 +101,7 @@ class Usage:
             counters.discarded = row.discarded
             counters.deduplicated = row.deduplicated
             counters.overflowed = row.overflowed
+            counters.evicted = row.evicted if isinstance(row, rows.EvictedStatsRow) else 0
             self.messages += counters.messages
             # No queue is in memory yet. Without this, `Queues.open` would take all stored ones for
             # empty.
@@ -255,8 +256,8 @@ class Usage:
         """Begins to count anew for a destination without messages and dead letters."""
         counters.enqueued = counters.acked = counters.dead_lettered = counters.retried = 0
         counters.expired = counters.ttl_expired = counters.purged = counters.redriven = 0
-        counters.discarded = counters.deduplicated = counters.overflowed = 0
-        counters.acked_ms = counters.overflowed_ms = 0
+        counters.discarded = counters.deduplicated = counters.overflowed = counters.evicted = 0
+        counters.acked_ms = counters.overflowed_ms = counters.evicted_ms = 0
         self.touch(counters)
 
     def of_tenant(self, subject: Subject) -> TenantCounters:
@@ -413,7 +414,7 @@ class Usage:
 
 
 def _row_of(counters: Counters) -> rows.StatsRow:
-    return rows.StatsRow(
+    row = rows.StatsRow(
         rows.VERSION,
         counters.queues,
         counters.messages,
@@ -431,3 +432,4 @@ def _row_of(counters: Counters) -> rows.StatsRow:
         counters.deduplicated,
         counters.overflowed,
     )
+    return rows.with_evicted(row, counters.evicted) if counters.evicted else row

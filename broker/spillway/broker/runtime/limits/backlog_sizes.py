@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from spillway.broker.core import features
 from spillway.broker.core.policy import UNBOUNDED, UNLIMITED, Policy
 from spillway.broker.core.queue_names import (
     DestinationName,
@@ -81,6 +82,8 @@ class BacklogSizes:
         where there is a limit of age."""
         self._shared: list[tuple[DestinationName, Policy]] = []
         self._revision = -1
+        self._skipped_targets: set[DestinationName] = set()
+        self._routes_revision = -1
 
     def shared(self) -> list[tuple[DestinationName, Policy]]:
         """Returns the destinations whose limits or storage quotas apply to the whole cluster, with
@@ -95,6 +98,20 @@ class BacklogSizes:
                 if destination.traits & (LIMITS | STORAGE_QUOTAS) or is_shared(destination.policy)
             ]
         return self._shared
+
+    def evicts_dead_letters(self, destination: DestinationName) -> bool:
+        """Returns whether a destination's dead letters have a quota of their own, beyond which the
+        oldest go. They do if some route skips the destination when it is full."""
+        directory = self._meta.directory
+        if self._routes_revision != directory.routes_revision:
+            self._routes_revision = directory.routes_revision
+            self._skipped_targets = {
+                encode_destination(target.destination)
+                for route in directory.routes.values()
+                for target in route.targets
+                if target.skip_over_budget
+            }
+        return destination in self._skipped_targets and self._meta.feature(features.EVICTIONS)
 
     def stored_sizes(self, subject: Subject) -> StoredSizes:
         """Adds up `Shard.stored_bytes` over the shards that this process leads."""

@@ -47,6 +47,8 @@ PART_WITH_QUOTA = 16
 CROWDED_TIMES = 32
 # On a crowded disk, each destination's share is divided by this.
 CROWDED_PART = 16
+# So few dead letters are not what fills a disk, so they are not evicted for it.
+DEAD_ROOM_MIN = 16 << 20
 # A process reports at most this many destinations to the others of its node.
 REPORTED_MAX = 256
 
@@ -65,6 +67,7 @@ class DiskShare:
         self._crowded = False
         # How many bytes one destination may store.
         self.room = 0
+        self._dead_room = 1 << 62  # how much of it its dead letters may take, if they are evicted
         self.spare_of_replica = 1 << 50  # free bytes, divided by the node's replicas
         # Up to how many bytes replays and redrives may fill a destination.
         self.replay_room = 1 << 62
@@ -143,6 +146,18 @@ class DiskShare:
         self.reserves = {name: self.reserves.get(name) or Reserve() for name in sizes}
         self.sizes = sizes
         self.room = room
+        # On a full disk, all senders are refused, so an eviction would save no event.
+        is_shared = config.destination_disk_percent and spare
+        self._dead_room = max(room // 2, DEAD_ROOM_MIN) if is_shared else 1 << 62
+
+    def dead_letters(self, destination: DestinationName) -> tuple[int, int]:
+        """Returns the bytes of a destination's dead letters in this process, and how many of them
+        leave half of its share to new messages."""
+        stored = sum(
+            [replica.state.accounts.of(destination).dead for replica in self._shards.values()]
+        )
+        part = 1 if self._crowded else self._backlog_part(destination)
+        return stored, self._dead_room * part // self.processes
 
     def counted_bytes(self, subject: Subject) -> int:
         """Returns the bytes of a destination that count against `room`; of a tenant, those in this

@@ -264,12 +264,10 @@ class StorageQuotas:
             size, overhead, dead = self._backlog_sizes.stored_sizes(subject)
             # For a tenant, `PeerReports.size` also asks the other processes to report its bytes.
             # They do so only while these calls go on.
-            usage = QuotaUsage(
-                now,
-                size + self._reports.size(subject, now),
-                overhead,
-                dead + self._reports.dead(subject, now),
-            )
+            usage = QuotaUsage(now, size + self._reports.size(subject, now), overhead)
+            # Dead letters with a quota of their own take no room from new messages.
+            if not self._backlog_sizes.evicts_dead_letters(destination_of(subject)):
+                usage.dead = dead + self._reports.dead(subject, now)
             self._usage.put(subject, usage)
         return usage
 
@@ -287,6 +285,15 @@ class StorageQuotas:
                     "less, or raise retention.bytes_max"
                 )
         return None
+
+    def bytes_max_of(self, owner: Subject) -> int:
+        """Returns the size of a tenant's or a destination's storage quota; 0 without one, and while
+        the tenant's settings are fetched."""
+        destination = destination_of(owner)
+        policy = self._context.policy(destination)
+        if owner == destination:
+            return policy.retention.bytes_max
+        return dict(self._quotas_of(policy, destination, owner)).get(owner, UNBOUNDED).bytes_max
 
     def _quotas_of(
         self, policy: Policy, destination: DestinationName, subject: Subject

@@ -118,7 +118,9 @@ class PendingMaintenance(EntrySource):
         self._purges: list[tuple[QueueName, asyncio.Future[int]]] = []
         # Each request has the arguments of `redrive`.
         self._redrives: list[tuple[tuple[bytes, int, bool], asyncio.Future[bool]]] = []
-        self._dead_purges: list[tuple[bytes, asyncio.Future[None]]] = []
+        # Each request has a row's key, and whether that is an eviction.
+        self._dead_purges: list[tuple[tuple[bytes, bool], asyncio.Future[None]]] = []
+        self._new_dead_bytes: dict[Subject, int] = {}
 
     def urgency(self) -> Urgency:
         if self._trims or self._heads or self._purges or self._redrives or self._dead_purges:
@@ -207,7 +209,16 @@ class PendingMaintenance(EntrySource):
 
     def purge_dead(self, key: bytes) -> asyncio.Future[None]:
         """Removes a dead letter."""
-        return self._submit(self._dead_purges, key)
+        return self._submit(self._dead_purges, (key, False))
+
+    def evict_dead(self, key: bytes) -> asyncio.Future[None]:
+        """Removes a dead letter, and counts it as evicted. Needs the feature level EVICTIONS."""
+        return self._submit(self._dead_purges, (key, True))
+
+    def take_new_dead_bytes(self) -> dict[Subject, int]:
+        """Returns the bytes of each tenant's dead letters that were made since the last call."""
+        taken, self._new_dead_bytes = self._new_dead_bytes, {}
+        return taken
 
     def _submit(
         self, waiting: list[tuple[Request, asyncio.Future[Result]]], request: Request
@@ -312,12 +323,16 @@ class PendingMaintenance(EntrySource):
             waiters.redrives.append(redrive)
         del self._redrives[:taken]
 
-        for key, dead_purge in self._dead_purges[:DEAD_PURGES_PER_ENTRY_MAX]:
+        for (key, evicted), dead_purge in self._dead_purges[:DEAD_PURGES_PER_ENTRY_MAX]:
+            if evicted:
+                proposal.notes().evicted.append(len(entry.dead_purges))
             entry.dead_purges.append(key)
             waiters.dead_purges.append(dead_purge)
         del self._dead_purges[:DEAD_PURGES_PER_ENTRY_MAX]
 
     def applied(self, entry: HeadsEntry, effects: Effects) -> None:
+        for subject, size in effects.dead_bytes:
+            self._new_dead_bytes[subject] = self._new_dead_bytes.get(subject, 0) + size
         waiters = self._in_flight
         if waiters is None:
             return

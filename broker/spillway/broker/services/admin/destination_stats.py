@@ -46,6 +46,7 @@ _COUNTERS = {
     "discarded_total": "discarded",
     "deduplicated_total": "deduplicated",
     "overflowed_total": "overflowed",
+    "dead_letters_evicted_total": "evicted",
 }
 _read_counters = attrgetter(*_COUNTERS.values())
 # These fields are added up over the nodes.
@@ -169,6 +170,8 @@ class DestinationStatsHandler:
         # times.
         if overflowed_ms := max([counters.overflowed_ms for _, counters in counted], default=0):
             stats.last_overflow_time.FromMilliseconds(overflowed_ms)
+        if evicted_ms := max([counters.evicted_ms for _, counters in counted], default=0):
+            stats.last_eviction_time.FromMilliseconds(evicted_ms)
         if stuck_since:
             stats.stuck_since_time.FromMilliseconds(stuck_since)
         if (failure := self._shards.shards.last_failure(destination)) is not None:
@@ -253,7 +256,7 @@ def add_stats(total: pb.DestinationStats, part: pb.DestinationStats) -> None:
             or getattr(part, field).ToMilliseconds() < getattr(total, field).ToMilliseconds()
         ):
             getattr(total, field).CopyFrom(getattr(part, field))
-    for field in ("last_overflow_time", "parked_until_time"):
+    for field in ("last_overflow_time", "last_eviction_time", "parked_until_time"):
         if getattr(part, field).ToMilliseconds() > getattr(total, field).ToMilliseconds():
             getattr(total, field).CopyFrom(getattr(part, field))
     if later(part.last_failure, total.last_failure):

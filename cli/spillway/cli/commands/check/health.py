@@ -229,6 +229,15 @@ def delivery_problems(report: DestinationReport, today: datetime) -> list[str]:
             f"{span(max(ago, 0.0))} ago, because a storage quota was full or a filter failed; see "
             f"which tenants are affected: {program()} counts {name}"
         )
+    if (
+        stats.last_eviction_time is not None
+        and (ago := (today - stats.last_eviction_time).total_seconds()) < SKIPPED_SECONDS
+    ):
+        found.append(
+            f"{stats.dead_letters_evicted_total:,} of its oldest dead letters were deleted, most "
+            f"recently {span(max(ago, 0.0))} ago, because their quota was full; see why messages "
+            f"fail: {program()} dead-letter reasons {name}"
+        )
     # Loaders queue the syncs themselves, so no backlog shows that they are gone.
     if report.warehouse and not (stats.consumers or stats.paused):
         found.append(f"no loader is syncing this warehouse; start one: {program()} load")
