@@ -44,6 +44,7 @@ NOT_IN_FORMS = (
     "tenants",
     "needs",
     "http.signing_secret_ends",
+    "http.credentials_generation",
     *(f"http.{name}.{one}" for name, kind in http.AUTHENTICATION.items() for one in kind.assigned),
 )
 # Kind -> type, of fields that may be None.

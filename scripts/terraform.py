@@ -44,6 +44,7 @@ Attribute = dict[str, Any]
 OUTPUTS = {
     "external_id": "What the role's trust policy must require as `sts:ExternalId`",
     "signing_secret_ends": "When old signing secrets expire after a rotation",
+    "credentials_generation": "Changes when credentials stay behind at an earlier origin",
     "set_by_customer": "The settings that the customer has set",
 }
 # Texts that only sometimes have a secret, by the column `secret`: the rule that tells, and its

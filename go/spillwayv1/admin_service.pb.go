@@ -646,6 +646,67 @@ func (StallCause) EnumDescriptor() ([]byte, []int) {
 	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{8}
 }
 
+// Used between nodes: a step in the life of an endpoint.
+type EndpointStep int32
+
+const (
+	// None.
+	EndpointStep_ENDPOINT_STEP_UNSPECIFIED EndpointStep = 0
+	// Like ENDPOINT_STEP_CONNECT, but it must have neither a URL nor credentials yet.
+	EndpointStep_ENDPOINT_STEP_CREATE EndpointStep = 1
+	// Deliveries resume if a disconnection has stopped them.
+	EndpointStep_ENDPOINT_STEP_CONNECT EndpointStep = 2
+	// Deliveries stop.
+	EndpointStep_ENDPOINT_STEP_DISCONNECT EndpointStep = 3
+	// Its URL, credentials and choice of events are deleted.
+	EndpointStep_ENDPOINT_STEP_DELETE EndpointStep = 4
+)
+
+// Enum value maps for EndpointStep.
+var (
+	EndpointStep_name = map[int32]string{
+		0: "ENDPOINT_STEP_UNSPECIFIED",
+		1: "ENDPOINT_STEP_CREATE",
+		2: "ENDPOINT_STEP_CONNECT",
+		3: "ENDPOINT_STEP_DISCONNECT",
+		4: "ENDPOINT_STEP_DELETE",
+	}
+	EndpointStep_value = map[string]int32{
+		"ENDPOINT_STEP_UNSPECIFIED": 0,
+		"ENDPOINT_STEP_CREATE":      1,
+		"ENDPOINT_STEP_CONNECT":     2,
+		"ENDPOINT_STEP_DISCONNECT":  3,
+		"ENDPOINT_STEP_DELETE":      4,
+	}
+)
+
+func (x EndpointStep) Enum() *EndpointStep {
+	p := new(EndpointStep)
+	*p = x
+	return p
+}
+
+func (x EndpointStep) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (EndpointStep) Descriptor() protoreflect.EnumDescriptor {
+	return file_spillway_v1_admin_service_proto_enumTypes[9].Descriptor()
+}
+
+func (EndpointStep) Type() protoreflect.EnumType {
+	return &file_spillway_v1_admin_service_proto_enumTypes[9]
+}
+
+func (x EndpointStep) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use EndpointStep.Descriptor instead.
+func (EndpointStep) EnumDescriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{9}
+}
+
 // Says what a route does while a target is over its storage quota.
 type OverBudget int32
 
@@ -684,11 +745,11 @@ func (x OverBudget) String() string {
 }
 
 func (OverBudget) Descriptor() protoreflect.EnumDescriptor {
-	return file_spillway_v1_admin_service_proto_enumTypes[9].Descriptor()
+	return file_spillway_v1_admin_service_proto_enumTypes[10].Descriptor()
 }
 
 func (OverBudget) Type() protoreflect.EnumType {
-	return &file_spillway_v1_admin_service_proto_enumTypes[9]
+	return &file_spillway_v1_admin_service_proto_enumTypes[10]
 }
 
 func (x OverBudget) Number() protoreflect.EnumNumber {
@@ -697,7 +758,7 @@ func (x OverBudget) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OverBudget.Descriptor instead.
 func (OverBudget) EnumDescriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{9}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{10}
 }
 
 // Describes a destination, which consumers lease messages from. Make one per integration.
@@ -710,9 +771,14 @@ type Destination struct {
 	// Where the HTTP dispatcher sends the messages. Unset if another consumer takes them.
 	Http *HttpTarget `protobuf:"bytes,3,opt,name=http,proto3" json:"http,omitempty"`
 	// Output only: identifies this version of the destination. Changes with every update.
-	Etag          string `protobuf:"bytes,4,opt,name=etag,proto3" json:"etag,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Etag string `protobuf:"bytes,4,opt,name=etag,proto3" json:"etag,omitempty"`
+	// Input only: says that a new URL or token URL belongs to the same receiver, so that the
+	// credentials of the destination and its tenants go along. If the origin (scheme, host and port)
+	// changes and there are any, an update needs either this, or "credentials" in its `remove`. Since
+	// 0.9.0.
+	MoveCredentials bool `protobuf:"varint,5,opt,name=move_credentials,json=moveCredentials,proto3" json:"move_credentials,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Destination) Reset() {
@@ -771,6 +837,13 @@ func (x *Destination) GetEtag() string {
 		return x.Etag
 	}
 	return ""
+}
+
+func (x *Destination) GetMoveCredentials() bool {
+	if x != nil {
+		return x.MoveCredentials
+	}
+	return false
 }
 
 // Says how messages of a destination are leased and retried.
@@ -1614,9 +1687,13 @@ type HttpTarget struct {
 	// Also sends the three headers of Standard Webhooks under Svix's names: `svix-id`,
 	// `svix-timestamp` and `svix-signature`. Since 0.8.0. Older dispatchers send nothing for such a
 	// target.
-	SvixHeaders   bool `protobuf:"varint,38,opt,name=svix_headers,json=svixHeaders,proto3" json:"svix_headers,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	SvixHeaders bool `protobuf:"varint,38,opt,name=svix_headers,json=svixHeaders,proto3" json:"svix_headers,omitempty"`
+	// Output only: changes when the destination gets another origin and leaves the credentials behind.
+	// A tenant's credentials for the shared URL are sent only while its endpoint has the same number.
+	// Since 0.9.0. Older dispatchers send nothing for such a target.
+	CredentialsGeneration uint32 `protobuf:"varint,45,opt,name=credentials_generation,json=credentialsGeneration,proto3" json:"credentials_generation,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *HttpTarget) Reset() {
@@ -1878,6 +1955,13 @@ func (x *HttpTarget) GetSvixHeaders() bool {
 		return x.SvixHeaders
 	}
 	return false
+}
+
+func (x *HttpTarget) GetCredentialsGeneration() uint32 {
+	if x != nil {
+		return x.CredentialsGeneration
+	}
+	return 0
 }
 
 // Request of CreateDestination.
@@ -7997,7 +8081,10 @@ type TenantDestination struct {
 	// The destination's `http.drop_fields`, which apply beside the tenant's own. Since 0.7.0.
 	DropFields []string `protobuf:"bytes,28,rep,name=drop_fields,json=dropFields,proto3" json:"drop_fields,omitempty"`
 	// The same for `http.hash_fields`. Since 0.7.0.
-	HashFields    []string `protobuf:"bytes,29,rep,name=hash_fields,json=hashFields,proto3" json:"hash_fields,omitempty"`
+	HashFields []string `protobuf:"bytes,29,rep,name=hash_fields,json=hashFields,proto3" json:"hash_fields,omitempty"`
+	// The tenant is disabled because its subscription was, and enabling that resumes its deliveries.
+	// Since 0.9.0.
+	Disconnected  bool `protobuf:"varint,35,opt,name=disconnected,proto3" json:"disconnected,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8235,6 +8322,13 @@ func (x *TenantDestination) GetHashFields() []string {
 	return nil
 }
 
+func (x *TenantDestination) GetDisconnected() bool {
+	if x != nil {
+		return x.Disconnected
+	}
+	return false
+}
+
 // Request of ListTopTenants.
 type ListTopTenantsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -8433,7 +8527,7 @@ type Tenant struct {
 	Disabled bool `protobuf:"varint,4,opt,name=disabled,proto3" json:"disabled,omitempty"`
 	// A CEL expression that selects the messages to deliver, like the filter of a route's target.
 	// Other messages are deleted when they reach the head of their queue. If the filter raises an
-	// error, the message is dead-lettered.
+	// error, the message is dead-lettered. A change applies to later messages.
 	Filter string `protobuf:"bytes,5,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Identifies this version of the settings. PatchTenants checks it if it is set; UpdateTenants
 	// ignores it. Empty below feature level 5.
@@ -8457,8 +8551,11 @@ type Tenant struct {
 	// Up to 16 required consent categories, under the names that this tenant's consent manager uses.
 	// If empty, the destination's `consent_categories` apply. Since 0.7.0.
 	ConsentCategories []string `protobuf:"bytes,19,rep,name=consent_categories,json=consentCategories,proto3" json:"consent_categories,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Input only: PatchTenants returns ALREADY_EXISTS if the tenant has settings here. Needs feature
+	// level 9.
+	MustNotExist  bool `protobuf:"varint,20,opt,name=must_not_exist,json=mustNotExist,proto3" json:"must_not_exist,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Tenant) Reset() {
@@ -8575,17 +8672,25 @@ func (x *Tenant) GetConsentCategories() []string {
 	return nil
 }
 
+func (x *Tenant) GetMustNotExist() bool {
+	if x != nil {
+		return x.MustNotExist
+	}
+	return false
+}
+
 // Enables one target of a route for one tenant.
 type Subscription struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A CEL expression that messages must match to be copied, in addition to the filter of the
 	// route's target. Both filters have the same syntax and limits.
 	Filter string `protobuf:"bytes,1,opt,name=filter,proto3" json:"filter,omitempty"`
-	// Stops copying new messages to the target. Queued copies are still delivered.
+	// Disconnects the endpoint: no new messages are copied to it, and those that wait are not
+	// delivered until it is enabled again. Deliveries go on if the request sets `drain`, or if another
+	// route still copies the tenant's messages to the target.
 	Disabled bool `protobuf:"varint,2,opt,name=disabled,proto3" json:"disabled,omitempty"`
 	// Input only: the tenant's URL or credentials for this target. Any fields that you set are saved
-	// to the tenant's settings in the target destination before the subscription is saved. The etag
-	// of those settings covers them.
+	// to the tenant's settings in the target destination before the subscription is saved.
 	Http *Endpoint `protobuf:"bytes,3,opt,name=http,proto3" json:"http,omitempty"`
 	// Copies only events with one of these names, as ListEventNames shows them; up to 200. They must
 	// pass `filter`, too. If empty, all names are allowed. Since 0.6.0. Entries may be patterns, as
@@ -8593,6 +8698,14 @@ type Subscription struct {
 	Events []string `protobuf:"bytes,11,rep,name=events,proto3" json:"events,omitempty"`
 	// Output only: as in Tenant. Since 0.7.0.
 	EventPatterns []string `protobuf:"bytes,12,rep,name=event_patterns,json=eventPatterns,proto3" json:"event_patterns,omitempty"`
+	// Input only: if set, it must be the etag of the tenant's settings in the target. Since 0.9.0.
+	Etag string `protobuf:"bytes,13,opt,name=etag,proto3" json:"etag,omitempty"`
+	// Input only: the call returns ALREADY_EXISTS if the tenant has this subscription, or a URL or
+	// credentials in the target. Needs feature level 9.
+	MustNotExist bool `protobuf:"varint,14,opt,name=must_not_exist,json=mustNotExist,proto3" json:"must_not_exist,omitempty"`
+	// Input only: with an empty mask, a subscription that is disabled stays so. Set it when you import
+	// subscriptions, which a customer may have disconnected since. Since 0.9.0.
+	KeepDisabled  bool `protobuf:"varint,15,opt,name=keep_disabled,json=keepDisabled,proto3" json:"keep_disabled,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8662,6 +8775,27 @@ func (x *Subscription) GetEventPatterns() []string {
 	return nil
 }
 
+func (x *Subscription) GetEtag() string {
+	if x != nil {
+		return x.Etag
+	}
+	return ""
+}
+
+func (x *Subscription) GetMustNotExist() bool {
+	if x != nil {
+		return x.MustNotExist
+	}
+	return false
+}
+
+func (x *Subscription) GetKeepDisabled() bool {
+	if x != nil {
+		return x.KeepDisabled
+	}
+	return false
+}
+
 // Request of PatchTenants.
 type PatchTenantsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -8674,8 +8808,10 @@ type PatchTenantsRequest struct {
 	// quoted in backticks. A listed field is cleared if the tenant in the request does not set it. An
 	// empty mask updates every field that is set, merging maps and replacing lists. In that case, a
 	// subscription keeps its filter unless you give a new one, and is enabled unless you set
-	// `disabled`. Without an etag, "http.drop_fields" and "http.hash_fields" are cleared only if they
-	// are listed by those names.
+	// `disabled`. "http.drop_fields", "http.hash_fields", "http.signing_secrets" and
+	// "http.inherits_credentials" are cleared only if they are listed by those names, here or in
+	// `remove`. A cleared subscription that has chosen events or a filter is kept, and disabled,
+	// unless `remove` names it.
 	UpdateMask []string `protobuf:"bytes,3,rep,name=update_mask,json=updateMask,proto3" json:"update_mask,omitempty"`
 	// Dry run: validates the request and reports the differences.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
@@ -8689,11 +8825,23 @@ type PatchTenantsRequest struct {
 	// Prevents a tenant that uses the destination's URL from setting its own. Always true for portal
 	// link tokens.
 	KeepSharedUrl bool `protobuf:"varint,7,opt,name=keep_shared_url,json=keepSharedUrl,proto3" json:"keep_shared_url,omitempty"`
-	// Applies a tenant's new `events` or `filter` only to future messages. By default, the change
-	// also removes queued messages that no longer match. Changing a subscription never removes queued
-	// messages. Requires feature level 7. Older nodes ignore the field, so check
-	// `BacklogChange.can_be_kept` first. Since 0.7.0.
+	// Makes nodes of 0.8.0 apply a new `events` or `filter` only to later messages, as newer ones do
+	// by default.
 	LaterEventsOnly bool `protobuf:"varint,8,opt,name=later_events_only,json=laterEventsOnly,proto3" json:"later_events_only,omitempty"`
+	// Says that a new URL belongs to the same receiver. Otherwise, if its origin (scheme, host and
+	// port) differs, the credentials that the request does not supply are removed, and the endpoint
+	// gets a new signing secret. This field and the next three exist since 0.9.0.
+	MoveCredentials bool `protobuf:"varint,9,opt,name=move_credentials,json=moveCredentials,proto3" json:"move_credentials,omitempty"`
+	// The paths of what is meant to go, such as "http.url", "events" or "subscriptions.crm". Without
+	// this, a change is refused if the tenant's messages would go to the destination's URL or with its
+	// credentials in place of the tenant's own. So is a replacement of the tenant, of its `http` or
+	// of its subscriptions that leaves out a URL, a protection or a customer's choice.
+	Remove []string `protobuf:"bytes,10,rep,name=remove,proto3" json:"remove,omitempty"`
+	// Applies a tenant's new filters to its waiting messages, too, which deletes those that no longer
+	// match. Changing a subscription never deletes messages.
+	DeleteWaiting bool `protobuf:"varint,11,opt,name=delete_waiting,json=deleteWaiting,proto3" json:"delete_waiting,omitempty"`
+	// A subscription that this change disables or removes still gets its waiting messages.
+	Drain bool `protobuf:"varint,12,opt,name=drain,proto3" json:"drain,omitempty"`
 	// Used between nodes, in place of `destination`: one for each tenant.
 	Places        []*TenantPlace `protobuf:"bytes,15,rep,name=places,proto3" json:"places,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -8786,6 +8934,34 @@ func (x *PatchTenantsRequest) GetLaterEventsOnly() bool {
 	return false
 }
 
+func (x *PatchTenantsRequest) GetMoveCredentials() bool {
+	if x != nil {
+		return x.MoveCredentials
+	}
+	return false
+}
+
+func (x *PatchTenantsRequest) GetRemove() []string {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
+}
+
+func (x *PatchTenantsRequest) GetDeleteWaiting() bool {
+	if x != nil {
+		return x.DeleteWaiting
+	}
+	return false
+}
+
+func (x *PatchTenantsRequest) GetDrain() bool {
+	if x != nil {
+		return x.Drain
+	}
+	return false
+}
+
 func (x *PatchTenantsRequest) GetPlaces() []*TenantPlace {
 	if x != nil {
 		return x.Places
@@ -8804,11 +8980,13 @@ type TenantPlace struct {
 	CheckedAt uint64 `protobuf:"varint,3,opt,name=checked_at,json=checkedAt,proto3" json:"checked_at,omitempty"`
 	// Subscriptions that cannot be created or changed, each with the reason.
 	Refused map[string]string `protobuf:"bytes,4,rep,name=refused,proto3" json:"refused,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// With `later_events_only`: all of the tenant's waiting messages were stored before this time, in
-	// ms since 1970. 0: none waits.
+	// All of the tenant's waiting messages were stored before this time, in ms since 1970, and are
+	// spared from a new filter. 0: none is spared.
 	BacklogEndMs uint64 `protobuf:"varint,5,opt,name=backlog_end_ms,json=backlogEndMs,proto3" json:"backlog_end_ms,omitempty"`
 	// For an additional endpoint: the stored `hash_key` of its tenant.
-	OwnerHashKey  string `protobuf:"bytes,6,opt,name=owner_hash_key,json=ownerHashKey,proto3" json:"owner_hash_key,omitempty"`
+	OwnerHashKey string `protobuf:"bytes,6,opt,name=owner_hash_key,json=ownerHashKey,proto3" json:"owner_hash_key,omitempty"`
+	// What happens to the tenant's endpoint, beside the change of its fields.
+	Step          EndpointStep `protobuf:"varint,7,opt,name=step,proto3,enum=spillway.v1.EndpointStep" json:"step,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -8885,6 +9063,305 @@ func (x *TenantPlace) GetOwnerHashKey() string {
 	return ""
 }
 
+func (x *TenantPlace) GetStep() EndpointStep {
+	if x != nil {
+		return x.Step
+	}
+	return EndpointStep_ENDPOINT_STEP_UNSPECIFIED
+}
+
+// Request of CreateEndpoint.
+type CreateEndpointRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The source of a route.
+	Source string `protobuf:"bytes,1,opt,name=source,proto3" json:"source,omitempty"`
+	// The tenant's name, without the number of an endpoint.
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// A target of that route with `by_subscription`.
+	Destination string `protobuf:"bytes,3,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The endpoint's URL and credentials, and the events that it gets.
+	Subscription *Subscription `protobuf:"bytes,4,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	// Dry run: validates the request and reports the differences.
+	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// As in PatchTenantsRequest.
+	AsCustomer    bool `protobuf:"varint,6,opt,name=as_customer,json=asCustomer,proto3" json:"as_customer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateEndpointRequest) Reset() {
+	*x = CreateEndpointRequest{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateEndpointRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateEndpointRequest) ProtoMessage() {}
+
+func (x *CreateEndpointRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateEndpointRequest.ProtoReflect.Descriptor instead.
+func (*CreateEndpointRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
+}
+
+func (x *CreateEndpointRequest) GetSource() string {
+	if x != nil {
+		return x.Source
+	}
+	return ""
+}
+
+func (x *CreateEndpointRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *CreateEndpointRequest) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *CreateEndpointRequest) GetSubscription() *Subscription {
+	if x != nil {
+		return x.Subscription
+	}
+	return nil
+}
+
+func (x *CreateEndpointRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *CreateEndpointRequest) GetAsCustomer() bool {
+	if x != nil {
+		return x.AsCustomer
+	}
+	return false
+}
+
+// Response of CreateEndpoint.
+type CreateEndpointResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The endpoint's name at the destination, such as "acme" or "acme#2".
+	Tenant string `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// The name of its subscription, such as "hooks" or "hooks#2".
+	Target string `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`
+	// What has changed, with the endpoint's signing secret.
+	Change        *TenantChange `protobuf:"bytes,3,opt,name=change,proto3" json:"change,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateEndpointResponse) Reset() {
+	*x = CreateEndpointResponse{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateEndpointResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateEndpointResponse) ProtoMessage() {}
+
+func (x *CreateEndpointResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateEndpointResponse.ProtoReflect.Descriptor instead.
+func (*CreateEndpointResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
+}
+
+func (x *CreateEndpointResponse) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *CreateEndpointResponse) GetTarget() string {
+	if x != nil {
+		return x.Target
+	}
+	return ""
+}
+
+func (x *CreateEndpointResponse) GetChange() *TenantChange {
+	if x != nil {
+		return x.Change
+	}
+	return nil
+}
+
+// Request of DeleteEndpoint.
+type DeleteEndpointRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The name of a destination.
+	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
+	// The endpoint's name there, such as "acme" or "acme#2".
+	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// If set, it must be the etag of the endpoint's settings.
+	Etag string `protobuf:"bytes,3,opt,name=etag,proto3" json:"etag,omitempty"`
+	// Dry run: returns the counts without changing anything.
+	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
+	// As in PatchTenantsRequest. A customer cannot delete a URL or credentials that an operator set.
+	AsCustomer    bool `protobuf:"varint,5,opt,name=as_customer,json=asCustomer,proto3" json:"as_customer,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteEndpointRequest) Reset() {
+	*x = DeleteEndpointRequest{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteEndpointRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteEndpointRequest) ProtoMessage() {}
+
+func (x *DeleteEndpointRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteEndpointRequest.ProtoReflect.Descriptor instead.
+func (*DeleteEndpointRequest) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
+}
+
+func (x *DeleteEndpointRequest) GetDestination() string {
+	if x != nil {
+		return x.Destination
+	}
+	return ""
+}
+
+func (x *DeleteEndpointRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *DeleteEndpointRequest) GetEtag() string {
+	if x != nil {
+		return x.Etag
+	}
+	return ""
+}
+
+func (x *DeleteEndpointRequest) GetValidateOnly() bool {
+	if x != nil {
+		return x.ValidateOnly
+	}
+	return false
+}
+
+func (x *DeleteEndpointRequest) GetAsCustomer() bool {
+	if x != nil {
+		return x.AsCustomer
+	}
+	return false
+}
+
+// Response of DeleteEndpoint.
+type DeleteEndpointResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of waiting messages deleted.
+	Messages uint64 `protobuf:"varint,1,opt,name=messages,proto3" json:"messages,omitempty"`
+	// Number of dead letters deleted.
+	DeadLetters   uint64 `protobuf:"varint,2,opt,name=dead_letters,json=deadLetters,proto3" json:"dead_letters,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeleteEndpointResponse) Reset() {
+	*x = DeleteEndpointResponse{}
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeleteEndpointResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeleteEndpointResponse) ProtoMessage() {}
+
+func (x *DeleteEndpointResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeleteEndpointResponse.ProtoReflect.Descriptor instead.
+func (*DeleteEndpointResponse) Descriptor() ([]byte, []int) {
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
+}
+
+func (x *DeleteEndpointResponse) GetMessages() uint64 {
+	if x != nil {
+		return x.Messages
+	}
+	return 0
+}
+
+func (x *DeleteEndpointResponse) GetDeadLetters() uint64 {
+	if x != nil {
+		return x.DeadLetters
+	}
+	return 0
+}
+
 // Response of PatchTenants.
 type PatchTenantsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -8896,7 +9373,7 @@ type PatchTenantsResponse struct {
 
 func (x *PatchTenantsResponse) Reset() {
 	*x = PatchTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8908,7 +9385,7 @@ func (x *PatchTenantsResponse) String() string {
 func (*PatchTenantsResponse) ProtoMessage() {}
 
 func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[91]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8921,7 +9398,7 @@ func (x *PatchTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PatchTenantsResponse.ProtoReflect.Descriptor instead.
 func (*PatchTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{91}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
 }
 
 func (x *PatchTenantsResponse) GetChanges() []*TenantChange {
@@ -8942,13 +9419,19 @@ type UpdateTenantsRequest struct {
 	ValidateOnly bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// As in PatchTenantsRequest. Since 0.7.0.
 	LaterEventsOnly bool `protobuf:"varint,4,opt,name=later_events_only,json=laterEventsOnly,proto3" json:"later_events_only,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// As in PatchTenantsRequest. This field and the next two exist since 0.9.0.
+	MoveCredentials bool `protobuf:"varint,5,opt,name=move_credentials,json=moveCredentials,proto3" json:"move_credentials,omitempty"`
+	// As in PatchTenantsRequest.
+	Remove []string `protobuf:"bytes,6,rep,name=remove,proto3" json:"remove,omitempty"`
+	// As in PatchTenantsRequest.
+	DeleteWaiting bool `protobuf:"varint,7,opt,name=delete_waiting,json=deleteWaiting,proto3" json:"delete_waiting,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateTenantsRequest) Reset() {
 	*x = UpdateTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -8960,7 +9443,7 @@ func (x *UpdateTenantsRequest) String() string {
 func (*UpdateTenantsRequest) ProtoMessage() {}
 
 func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[92]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -8973,7 +9456,7 @@ func (x *UpdateTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{92}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
 }
 
 func (x *UpdateTenantsRequest) GetDestination() string {
@@ -9004,6 +9487,27 @@ func (x *UpdateTenantsRequest) GetLaterEventsOnly() bool {
 	return false
 }
 
+func (x *UpdateTenantsRequest) GetMoveCredentials() bool {
+	if x != nil {
+		return x.MoveCredentials
+	}
+	return false
+}
+
+func (x *UpdateTenantsRequest) GetRemove() []string {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
+}
+
+func (x *UpdateTenantsRequest) GetDeleteWaiting() bool {
+	if x != nil {
+		return x.DeleteWaiting
+	}
+	return false
+}
+
 // Response of UpdateTenants.
 type UpdateTenantsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -9015,7 +9519,7 @@ type UpdateTenantsResponse struct {
 
 func (x *UpdateTenantsResponse) Reset() {
 	*x = UpdateTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9027,7 +9531,7 @@ func (x *UpdateTenantsResponse) String() string {
 func (*UpdateTenantsResponse) ProtoMessage() {}
 
 func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[93]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9040,7 +9544,7 @@ func (x *UpdateTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTenantsResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{93}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
 }
 
 func (x *UpdateTenantsResponse) GetChanges() []*TenantChange {
@@ -9062,7 +9566,7 @@ type TenantChange struct {
 	Warnings []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// The tenant's etag after the call.
 	Etag string `protobuf:"bytes,4,opt,name=etag,proto3" json:"etag,omitempty"`
-	// The signing secret generated for each new customer URL, keyed by destination name, or by
+	// The signing secret generated for each URL with a new origin, keyed by destination name, or by
 	// subscription name on a route. The customer cannot retrieve it again. Empty with
 	// `validate_only`. Since 0.6.0.
 	SigningSecrets map[string]string `protobuf:"bytes,10,rep,name=signing_secrets,json=signingSecrets,proto3" json:"signing_secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -9072,13 +9576,17 @@ type TenantChange struct {
 	// The `warnings` that come from comparing the new settings with the tenant's recent events. Only
 	// the first 8 eligible tenants in a request are checked. Since 0.7.0.
 	SettingWarnings []*SettingWarning `protobuf:"bytes,12,rep,name=setting_warnings,json=settingWarnings,proto3" json:"setting_warnings,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The subscriptions that were enabled. This field and the next exist since 0.9.0.
+	Connected []string `protobuf:"bytes,13,rep,name=connected,proto3" json:"connected,omitempty"`
+	// The subscriptions that were enabled before, and are now disabled or removed.
+	Disconnected  []string `protobuf:"bytes,14,rep,name=disconnected,proto3" json:"disconnected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TenantChange) Reset() {
 	*x = TenantChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9090,7 +9598,7 @@ func (x *TenantChange) String() string {
 func (*TenantChange) ProtoMessage() {}
 
 func (x *TenantChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[94]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9103,7 +9611,7 @@ func (x *TenantChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TenantChange.ProtoReflect.Descriptor instead.
 func (*TenantChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{94}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
 }
 
 func (x *TenantChange) GetCreated() bool {
@@ -9155,6 +9663,20 @@ func (x *TenantChange) GetSettingWarnings() []*SettingWarning {
 	return nil
 }
 
+func (x *TenantChange) GetConnected() []string {
+	if x != nil {
+		return x.Connected
+	}
+	return nil
+}
+
+func (x *TenantChange) GetDisconnected() []string {
+	if x != nil {
+		return x.Disconnected
+	}
+	return nil
+}
+
 // Estimates how many queued messages a change to a tenant's settings would remove. Nodes read only
 // part of a large backlog, so the result is a range. Since 0.7.0.
 type BacklogChange struct {
@@ -9167,8 +9689,8 @@ type BacklogChange struct {
 	RemovedMax uint64 `protobuf:"varint,3,opt,name=removed_max,json=removedMax,proto3" json:"removed_max,omitempty"`
 	// True if some shards did not respond. Their messages are not counted.
 	Incomplete bool `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
-	// True if `later_events_only` would preserve these messages. That is not possible below feature
-	// level 7, or if a mapping's filter removes them.
+	// True if these messages are removed only with `delete_waiting`. False if a mapping's filter
+	// removes them.
 	CanBeKept     bool `protobuf:"varint,5,opt,name=can_be_kept,json=canBeKept,proto3" json:"can_be_kept,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -9176,7 +9698,7 @@ type BacklogChange struct {
 
 func (x *BacklogChange) Reset() {
 	*x = BacklogChange{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9188,7 +9710,7 @@ func (x *BacklogChange) String() string {
 func (*BacklogChange) ProtoMessage() {}
 
 func (x *BacklogChange) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[95]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9201,7 +9723,7 @@ func (x *BacklogChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BacklogChange.ProtoReflect.Descriptor instead.
 func (*BacklogChange) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{95}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
 }
 
 func (x *BacklogChange) GetWaiting() uint64 {
@@ -9256,14 +9778,17 @@ type DeleteTenantsRequest struct {
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// First deletes the tenants' waiting messages permanently, as PurgeMessages does. Dead letters
 	// stay. Needs feature level 8, as `validate_only` does. Since 0.8.0.
-	Purge         bool `protobuf:"varint,5,opt,name=purge,proto3" json:"purge,omitempty"`
+	Purge bool `protobuf:"varint,5,opt,name=purge,proto3" json:"purge,omitempty"`
+	// With "http", the tenants' messages may go to the destination's URL and with its credentials in
+	// place of their own, both waiting and later ones. Since 0.9.0.
+	Remove        []string `protobuf:"bytes,6,rep,name=remove,proto3" json:"remove,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteTenantsRequest) Reset() {
 	*x = DeleteTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9275,7 +9800,7 @@ func (x *DeleteTenantsRequest) String() string {
 func (*DeleteTenantsRequest) ProtoMessage() {}
 
 func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[96]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9288,7 +9813,7 @@ func (x *DeleteTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{96}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
 }
 
 func (x *DeleteTenantsRequest) GetDestination() string {
@@ -9326,6 +9851,13 @@ func (x *DeleteTenantsRequest) GetPurge() bool {
 	return false
 }
 
+func (x *DeleteTenantsRequest) GetRemove() []string {
+	if x != nil {
+		return x.Remove
+	}
+	return nil
+}
+
 // Response of DeleteTenants.
 type DeleteTenantsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -9342,7 +9874,7 @@ type DeleteTenantsResponse struct {
 
 func (x *DeleteTenantsResponse) Reset() {
 	*x = DeleteTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9354,7 +9886,7 @@ func (x *DeleteTenantsResponse) String() string {
 func (*DeleteTenantsResponse) ProtoMessage() {}
 
 func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[97]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9367,7 +9899,7 @@ func (x *DeleteTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantsResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{97}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
 }
 
 func (x *DeleteTenantsResponse) GetTenants() uint32 {
@@ -9406,7 +9938,7 @@ type ExposedBacklog struct {
 
 func (x *ExposedBacklog) Reset() {
 	*x = ExposedBacklog{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9418,7 +9950,7 @@ func (x *ExposedBacklog) String() string {
 func (*ExposedBacklog) ProtoMessage() {}
 
 func (x *ExposedBacklog) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[98]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9431,7 +9963,7 @@ func (x *ExposedBacklog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExposedBacklog.ProtoReflect.Descriptor instead.
 func (*ExposedBacklog) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{98}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
 }
 
 func (x *ExposedBacklog) GetTenant() string {
@@ -9468,7 +10000,7 @@ type GetTenantRequest struct {
 
 func (x *GetTenantRequest) Reset() {
 	*x = GetTenantRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9480,7 +10012,7 @@ func (x *GetTenantRequest) String() string {
 func (*GetTenantRequest) ProtoMessage() {}
 
 func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[99]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9493,7 +10025,7 @@ func (x *GetTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantRequest.ProtoReflect.Descriptor instead.
 func (*GetTenantRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{99}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
 }
 
 func (x *GetTenantRequest) GetDestination() string {
@@ -9521,7 +10053,7 @@ type GetTenantResponse struct {
 
 func (x *GetTenantResponse) Reset() {
 	*x = GetTenantResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9533,7 +10065,7 @@ func (x *GetTenantResponse) String() string {
 func (*GetTenantResponse) ProtoMessage() {}
 
 func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[100]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9546,7 +10078,7 @@ func (x *GetTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetTenantResponse.ProtoReflect.Descriptor instead.
 func (*GetTenantResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{100}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
 }
 
 func (x *GetTenantResponse) GetTenant() *Tenant {
@@ -9573,7 +10105,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9585,7 +10117,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[101]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9598,7 +10130,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{101}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
 }
 
 func (x *ListTenantsRequest) GetDestination() string {
@@ -9642,7 +10174,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9654,7 +10186,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[102]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9667,7 +10199,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{102}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -9704,7 +10236,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9716,7 +10248,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[103]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9729,7 +10261,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{103}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
 }
 
 func (x *Route) GetSource() string {
@@ -9783,7 +10315,7 @@ type RouteTarget struct {
 
 func (x *RouteTarget) Reset() {
 	*x = RouteTarget{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9795,7 +10327,7 @@ func (x *RouteTarget) String() string {
 func (*RouteTarget) ProtoMessage() {}
 
 func (x *RouteTarget) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[104]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9808,7 +10340,7 @@ func (x *RouteTarget) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RouteTarget.ProtoReflect.Descriptor instead.
 func (*RouteTarget) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{104}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
 }
 
 func (x *RouteTarget) GetDestination() string {
@@ -9850,7 +10382,7 @@ type CreateRouteRequest struct {
 
 func (x *CreateRouteRequest) Reset() {
 	*x = CreateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9862,7 +10394,7 @@ func (x *CreateRouteRequest) String() string {
 func (*CreateRouteRequest) ProtoMessage() {}
 
 func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[105]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9875,7 +10407,7 @@ func (x *CreateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteRequest.ProtoReflect.Descriptor instead.
 func (*CreateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{105}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
 }
 
 func (x *CreateRouteRequest) GetRoute() *Route {
@@ -9896,7 +10428,7 @@ type CreateRouteResponse struct {
 
 func (x *CreateRouteResponse) Reset() {
 	*x = CreateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9908,7 +10440,7 @@ func (x *CreateRouteResponse) String() string {
 func (*CreateRouteResponse) ProtoMessage() {}
 
 func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[106]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9921,7 +10453,7 @@ func (x *CreateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateRouteResponse.ProtoReflect.Descriptor instead.
 func (*CreateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{106}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
 }
 
 func (x *CreateRouteResponse) GetRoute() *Route {
@@ -9948,7 +10480,7 @@ type UpdateRouteRequest struct {
 
 func (x *UpdateRouteRequest) Reset() {
 	*x = UpdateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -9960,7 +10492,7 @@ func (x *UpdateRouteRequest) String() string {
 func (*UpdateRouteRequest) ProtoMessage() {}
 
 func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[107]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -9973,7 +10505,7 @@ func (x *UpdateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteRequest.ProtoReflect.Descriptor instead.
 func (*UpdateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{107}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
 }
 
 func (x *UpdateRouteRequest) GetRoute() *Route {
@@ -10008,7 +10540,7 @@ type UpdateRouteResponse struct {
 
 func (x *UpdateRouteResponse) Reset() {
 	*x = UpdateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10020,7 +10552,7 @@ func (x *UpdateRouteResponse) String() string {
 func (*UpdateRouteResponse) ProtoMessage() {}
 
 func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[108]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10033,7 +10565,7 @@ func (x *UpdateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateRouteResponse.ProtoReflect.Descriptor instead.
 func (*UpdateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{108}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
 }
 
 func (x *UpdateRouteResponse) GetRoute() *Route {
@@ -10058,7 +10590,7 @@ type ValidateDefinitionsRequest struct {
 
 func (x *ValidateDefinitionsRequest) Reset() {
 	*x = ValidateDefinitionsRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10070,7 +10602,7 @@ func (x *ValidateDefinitionsRequest) String() string {
 func (*ValidateDefinitionsRequest) ProtoMessage() {}
 
 func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[109]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10083,7 +10615,7 @@ func (x *ValidateDefinitionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsRequest.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{109}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
 }
 
 func (x *ValidateDefinitionsRequest) GetDestinations() []*Destination {
@@ -10118,7 +10650,7 @@ type RemovedPaths struct {
 
 func (x *RemovedPaths) Reset() {
 	*x = RemovedPaths{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10130,7 +10662,7 @@ func (x *RemovedPaths) String() string {
 func (*RemovedPaths) ProtoMessage() {}
 
 func (x *RemovedPaths) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[110]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10143,7 +10675,7 @@ func (x *RemovedPaths) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemovedPaths.ProtoReflect.Descriptor instead.
 func (*RemovedPaths) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{110}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{114}
 }
 
 func (x *RemovedPaths) GetPaths() []string {
@@ -10164,7 +10696,7 @@ type ValidateDefinitionsResponse struct {
 
 func (x *ValidateDefinitionsResponse) Reset() {
 	*x = ValidateDefinitionsResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10176,7 +10708,7 @@ func (x *ValidateDefinitionsResponse) String() string {
 func (*ValidateDefinitionsResponse) ProtoMessage() {}
 
 func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[111]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10189,7 +10721,7 @@ func (x *ValidateDefinitionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ValidateDefinitionsResponse.ProtoReflect.Descriptor instead.
 func (*ValidateDefinitionsResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{111}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{115}
 }
 
 func (x *ValidateDefinitionsResponse) GetVerdicts() []*DefinitionVerdict {
@@ -10220,7 +10752,7 @@ type DefinitionVerdict struct {
 
 func (x *DefinitionVerdict) Reset() {
 	*x = DefinitionVerdict{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10232,7 +10764,7 @@ func (x *DefinitionVerdict) String() string {
 func (*DefinitionVerdict) ProtoMessage() {}
 
 func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[112]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10245,7 +10777,7 @@ func (x *DefinitionVerdict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DefinitionVerdict.ProtoReflect.Descriptor instead.
 func (*DefinitionVerdict) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{112}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{116}
 }
 
 func (x *DefinitionVerdict) GetCode() int32 {
@@ -10294,7 +10826,7 @@ type GetRouteRequest struct {
 
 func (x *GetRouteRequest) Reset() {
 	*x = GetRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10306,7 +10838,7 @@ func (x *GetRouteRequest) String() string {
 func (*GetRouteRequest) ProtoMessage() {}
 
 func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[113]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10319,7 +10851,7 @@ func (x *GetRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteRequest.ProtoReflect.Descriptor instead.
 func (*GetRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{113}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{117}
 }
 
 func (x *GetRouteRequest) GetSource() string {
@@ -10340,7 +10872,7 @@ type GetRouteResponse struct {
 
 func (x *GetRouteResponse) Reset() {
 	*x = GetRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10352,7 +10884,7 @@ func (x *GetRouteResponse) String() string {
 func (*GetRouteResponse) ProtoMessage() {}
 
 func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[114]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10365,7 +10897,7 @@ func (x *GetRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRouteResponse.ProtoReflect.Descriptor instead.
 func (*GetRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{114}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{118}
 }
 
 func (x *GetRouteResponse) GetRoute() *Route {
@@ -10388,7 +10920,7 @@ type ListRoutesRequest struct {
 
 func (x *ListRoutesRequest) Reset() {
 	*x = ListRoutesRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10400,7 +10932,7 @@ func (x *ListRoutesRequest) String() string {
 func (*ListRoutesRequest) ProtoMessage() {}
 
 func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[115]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10413,7 +10945,7 @@ func (x *ListRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesRequest.ProtoReflect.Descriptor instead.
 func (*ListRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{115}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{119}
 }
 
 func (x *ListRoutesRequest) GetPageSize() int32 {
@@ -10443,7 +10975,7 @@ type ListRoutesResponse struct {
 
 func (x *ListRoutesResponse) Reset() {
 	*x = ListRoutesResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10455,7 +10987,7 @@ func (x *ListRoutesResponse) String() string {
 func (*ListRoutesResponse) ProtoMessage() {}
 
 func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[116]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10468,7 +11000,7 @@ func (x *ListRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRoutesResponse.ProtoReflect.Descriptor instead.
 func (*ListRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{116}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{120}
 }
 
 func (x *ListRoutesResponse) GetRoutes() []*Route {
@@ -10498,7 +11030,7 @@ type DeleteRouteRequest struct {
 
 func (x *DeleteRouteRequest) Reset() {
 	*x = DeleteRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[121]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10510,7 +11042,7 @@ func (x *DeleteRouteRequest) String() string {
 func (*DeleteRouteRequest) ProtoMessage() {}
 
 func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[117]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[121]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10523,7 +11055,7 @@ func (x *DeleteRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{117}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{121}
 }
 
 func (x *DeleteRouteRequest) GetSource() string {
@@ -10549,7 +11081,7 @@ type DeleteRouteResponse struct {
 
 func (x *DeleteRouteResponse) Reset() {
 	*x = DeleteRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[122]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10561,7 +11093,7 @@ func (x *DeleteRouteResponse) String() string {
 func (*DeleteRouteResponse) ProtoMessage() {}
 
 func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[118]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[122]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10574,7 +11106,7 @@ func (x *DeleteRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRouteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{118}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{122}
 }
 
 // Request of ColocateRoute.
@@ -10595,7 +11127,7 @@ type ColocateRouteRequest struct {
 
 func (x *ColocateRouteRequest) Reset() {
 	*x = ColocateRouteRequest{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[123]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10607,7 +11139,7 @@ func (x *ColocateRouteRequest) String() string {
 func (*ColocateRouteRequest) ProtoMessage() {}
 
 func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[119]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[123]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10620,7 +11152,7 @@ func (x *ColocateRouteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteRequest.ProtoReflect.Descriptor instead.
 func (*ColocateRouteRequest) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{119}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{123}
 }
 
 func (x *ColocateRouteRequest) GetSource() string {
@@ -10662,7 +11194,7 @@ type ColocateRouteResponse struct {
 
 func (x *ColocateRouteResponse) Reset() {
 	*x = ColocateRouteResponse{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[124]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10674,7 +11206,7 @@ func (x *ColocateRouteResponse) String() string {
 func (*ColocateRouteResponse) ProtoMessage() {}
 
 func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[120]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[124]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10687,7 +11219,7 @@ func (x *ColocateRouteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ColocateRouteResponse.ProtoReflect.Descriptor instead.
 func (*ColocateRouteResponse) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{120}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{124}
 }
 
 func (x *ColocateRouteResponse) GetColocations() []*Colocation {
@@ -10712,7 +11244,7 @@ type Colocation struct {
 
 func (x *Colocation) Reset() {
 	*x = Colocation{}
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[121]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[125]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -10724,7 +11256,7 @@ func (x *Colocation) String() string {
 func (*Colocation) ProtoMessage() {}
 
 func (x *Colocation) ProtoReflect() protoreflect.Message {
-	mi := &file_spillway_v1_admin_service_proto_msgTypes[121]
+	mi := &file_spillway_v1_admin_service_proto_msgTypes[125]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -10737,7 +11269,7 @@ func (x *Colocation) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Colocation.ProtoReflect.Descriptor instead.
 func (*Colocation) Descriptor() ([]byte, []int) {
-	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{121}
+	return file_spillway_v1_admin_service_proto_rawDescGZIP(), []int{125}
 }
 
 func (x *Colocation) GetDestination() string {
@@ -10765,12 +11297,13 @@ var File_spillway_v1_admin_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\"spillway/v1/customer_sources.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x17spillway/v1/plans.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x18spillway/v1/source.proto\x1a\x17spillway/v1/syncs.proto\x1a\x17spillway/v1/token.proto\x1a\x17spillway/v1/usage.proto\x1a\x1cspillway/v1/violations.proto\x1a\"spillway/v1/warehouse_tables.proto\x1a\x1aspillway/v1/warnings.proto\"\x97\x01\n" +
+	"\x1fspillway/v1/admin_service.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a!spillway/v1/cluster_service.proto\x1a\x18spillway/v1/counts.proto\x1a\"spillway/v1/customer_sources.proto\x1a\x1dspillway/v1/declaration.proto\x1a\x1cspillway/v1/deliveries.proto\x1a\x19spillway/v1/erasure.proto\x1a\x19spillway/v1/history.proto\x1a\x16spillway/v1/http.proto\x1a\x18spillway/v1/logins.proto\x1a\x19spillway/v1/message.proto\x1a\x17spillway/v1/names.proto\x1a\x17spillway/v1/plans.proto\x1a\x18spillway/v1/portal.proto\x1a\x1fspillway/v1/queue_service.proto\x1a\x19spillway/v1/signing.proto\x1a\x18spillway/v1/source.proto\x1a\x17spillway/v1/syncs.proto\x1a\x17spillway/v1/token.proto\x1a\x17spillway/v1/usage.proto\x1a\x1cspillway/v1/violations.proto\x1a\"spillway/v1/warehouse_tables.proto\x1a\x1aspillway/v1/warnings.proto\"\xc2\x01\n" +
 	"\vDestination\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
 	"\x06policy\x18\x02 \x01(\v2\x1b.spillway.v1.DeliveryPolicyR\x06policy\x12+\n" +
 	"\x04http\x18\x03 \x01(\v2\x17.spillway.v1.HttpTargetR\x04http\x12\x12\n" +
-	"\x04etag\x18\x04 \x01(\tR\x04etag\"\xc5\x0f\n" +
+	"\x04etag\x18\x04 \x01(\tR\x04etag\x12)\n" +
+	"\x10move_credentials\x18\x05 \x01(\bR\x0fmoveCredentials\"\xc5\x0f\n" +
 	"\x0eDeliveryPolicy\x12(\n" +
 	"\x10run_messages_max\x18\x01 \x01(\rR\x0erunMessagesMax\x12@\n" +
 	"\x0elease_duration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\rleaseDuration\x12.\n" +
@@ -10840,7 +11373,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x03cap\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03cap\x12\x16\n" +
 	"\x06factor\x18\x03 \x01(\x01R\x06factor\x12\x1b\n" +
 	"\x06jitter\x18\x04 \x01(\x01H\x00R\x06jitter\x88\x01\x01B\t\n" +
-	"\a_jitter\"\x9b\x0e\n" +
+	"\a_jitter\"\xd2\x0e\n" +
 	"\n" +
 	"HttpTarget\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x123\n" +
@@ -10878,7 +11411,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x10warehouse_filter\x18# \x01(\tR\x0fwarehouseFilter\x120\n" +
 	"\x14warehouse_tables_max\x18$ \x01(\rR\x12warehouseTablesMax\x12\x14\n" +
 	"\x05relay\x18% \x01(\bR\x05relay\x12!\n" +
-	"\fsvix_headers\x18& \x01(\bR\vsvixHeaders\x1a:\n" +
+	"\fsvix_headers\x18& \x01(\bR\vsvixHeaders\x125\n" +
+	"\x16credentials_generation\x18- \x01(\rR\x15credentialsGeneration\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aW\n" +
@@ -11391,7 +11925,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\asimilar\x18\x02 \x03(\tR\asimilar\x12%\n" +
 	"\x0eshards_missing\x18\x03 \x03(\rR\rshardsMissing\x12\x1c\n" +
 	"\ttruncated\x18\x04 \x01(\bR\ttruncated\x12\x18\n" +
-	"\askipped\x18\x05 \x01(\rR\askipped\"\xba\b\n" +
+	"\askipped\x18\x05 \x01(\rR\askipped\"\xde\b\n" +
 	"\x11TenantDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1a\n" +
@@ -11428,7 +11962,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vdrop_fields\x18\x1c \x03(\tR\n" +
 	"dropFields\x12\x1f\n" +
 	"\vhash_fields\x18\x1d \x03(\tR\n" +
-	"hashFields\"w\n" +
+	"hashFields\x12\"\n" +
+	"\fdisconnected\x18# \x01(\bR\fdisconnected\"w\n" +
 	"\x15ListTopTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\rR\x05limit\x12\x1b\n" +
@@ -11440,7 +11975,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\vTenantStats\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1a\n" +
 	"\bmessages\x18\x02 \x01(\x04R\bmessages\x12#\n" +
-	"\rmessage_bytes\x18\x03 \x01(\x04R\fmessageBytes\"\xc5\x04\n" +
+	"\rmessage_bytes\x18\x03 \x01(\x04R\fmessageBytes\"\xeb\x04\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12)\n" +
 	"\x04http\x18\x02 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x121\n" +
@@ -11453,16 +11988,20 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0fdisabled_reason\x18\t \x01(\tR\x0edisabledReason\x12\x16\n" +
 	"\x06events\x18\x11 \x03(\tR\x06events\x12%\n" +
 	"\x0eevent_patterns\x18\x12 \x03(\tR\reventPatterns\x12-\n" +
-	"\x12consent_categories\x18\x13 \x03(\tR\x11consentCategories\x1a[\n" +
+	"\x12consent_categories\x18\x13 \x03(\tR\x11consentCategories\x12$\n" +
+	"\x0emust_not_exist\x18\x14 \x01(\bR\fmustNotExist\x1a[\n" +
 	"\x12SubscriptionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
-	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.SubscriptionR\x05value:\x028\x01\"\xac\x01\n" +
+	"\x05value\x18\x02 \x01(\v2\x19.spillway.v1.SubscriptionR\x05value:\x028\x01\"\x8b\x02\n" +
 	"\fSubscription\x12\x16\n" +
 	"\x06filter\x18\x01 \x01(\tR\x06filter\x12\x1a\n" +
 	"\bdisabled\x18\x02 \x01(\bR\bdisabled\x12)\n" +
 	"\x04http\x18\x03 \x01(\v2\x15.spillway.v1.EndpointR\x04http\x12\x16\n" +
 	"\x06events\x18\v \x03(\tR\x06events\x12%\n" +
-	"\x0eevent_patterns\x18\f \x03(\tR\reventPatterns\"\xf8\x02\n" +
+	"\x0eevent_patterns\x18\f \x03(\tR\reventPatterns\x12\x12\n" +
+	"\x04etag\x18\r \x01(\tR\x04etag\x12$\n" +
+	"\x0emust_not_exist\x18\x0e \x01(\bR\fmustNotExist\x12#\n" +
+	"\rkeep_disabled\x18\x0f \x01(\bR\fkeepDisabled\"\xf8\x03\n" +
 	"\x13PatchTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12\x1f\n" +
@@ -11473,8 +12012,13 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"asCustomer\x12#\n" +
 	"\rexisting_only\x18\x06 \x01(\bR\fexistingOnly\x12&\n" +
 	"\x0fkeep_shared_url\x18\a \x01(\bR\rkeepSharedUrl\x12*\n" +
-	"\x11later_events_only\x18\b \x01(\bR\x0flaterEventsOnly\x120\n" +
-	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xad\x02\n" +
+	"\x11later_events_only\x18\b \x01(\bR\x0flaterEventsOnly\x12)\n" +
+	"\x10move_credentials\x18\t \x01(\bR\x0fmoveCredentials\x12\x16\n" +
+	"\x06remove\x18\n" +
+	" \x03(\tR\x06remove\x12%\n" +
+	"\x0edelete_waiting\x18\v \x01(\bR\rdeleteWaiting\x12\x14\n" +
+	"\x05drain\x18\f \x01(\bR\x05drain\x120\n" +
+	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xdc\x02\n" +
 	"\vTenantPlace\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1d\n" +
@@ -11482,19 +12026,45 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"checked_at\x18\x03 \x01(\x04R\tcheckedAt\x12?\n" +
 	"\arefused\x18\x04 \x03(\v2%.spillway.v1.TenantPlace.RefusedEntryR\arefused\x12$\n" +
 	"\x0ebacklog_end_ms\x18\x05 \x01(\x04R\fbacklogEndMs\x12$\n" +
-	"\x0eowner_hash_key\x18\x06 \x01(\tR\fownerHashKey\x1a:\n" +
+	"\x0eowner_hash_key\x18\x06 \x01(\tR\fownerHashKey\x12-\n" +
+	"\x04step\x18\a \x01(\x0e2\x19.spillway.v1.EndpointStepR\x04step\x1a:\n" +
 	"\fRefusedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"K\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xee\x01\n" +
+	"\x15CreateEndpointRequest\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\tR\x06source\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12 \n" +
+	"\vdestination\x18\x03 \x01(\tR\vdestination\x12=\n" +
+	"\fsubscription\x18\x04 \x01(\v2\x19.spillway.v1.SubscriptionR\fsubscription\x12#\n" +
+	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12\x1f\n" +
+	"\vas_customer\x18\x06 \x01(\bR\n" +
+	"asCustomer\"{\n" +
+	"\x16CreateEndpointResponse\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
+	"\x06target\x18\x02 \x01(\tR\x06target\x121\n" +
+	"\x06change\x18\x03 \x01(\v2\x19.spillway.v1.TenantChangeR\x06change\"\xab\x01\n" +
+	"\x15DeleteEndpointRequest\x12 \n" +
+	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x12\n" +
+	"\x04etag\x18\x03 \x01(\tR\x04etag\x12#\n" +
+	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12\x1f\n" +
+	"\vas_customer\x18\x05 \x01(\bR\n" +
+	"asCustomer\"W\n" +
+	"\x16DeleteEndpointResponse\x12\x1a\n" +
+	"\bmessages\x18\x01 \x01(\x04R\bmessages\x12!\n" +
+	"\fdead_letters\x18\x02 \x01(\x04R\vdeadLetters\"K\n" +
 	"\x14PatchTenantsResponse\x123\n" +
-	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\xb8\x01\n" +
+	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\xa2\x02\n" +
 	"\x14UpdateTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12#\n" +
 	"\rvalidate_only\x18\x03 \x01(\bR\fvalidateOnly\x12*\n" +
-	"\x11later_events_only\x18\x04 \x01(\bR\x0flaterEventsOnly\"L\n" +
+	"\x11later_events_only\x18\x04 \x01(\bR\x0flaterEventsOnly\x12)\n" +
+	"\x10move_credentials\x18\x05 \x01(\bR\x0fmoveCredentials\x12\x16\n" +
+	"\x06remove\x18\x06 \x03(\tR\x06remove\x12%\n" +
+	"\x0edelete_waiting\x18\a \x01(\bR\rdeleteWaiting\"L\n" +
 	"\x15UpdateTenantsResponse\x123\n" +
-	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\x93\x03\n" +
+	"\achanges\x18\x01 \x03(\v2\x19.spillway.v1.TenantChangeR\achanges\"\xd5\x03\n" +
 	"\fTenantChange\x12\x18\n" +
 	"\acreated\x18\x01 \x01(\bR\acreated\x12 \n" +
 	"\vdifferences\x18\x02 \x03(\tR\vdifferences\x12\x1a\n" +
@@ -11503,7 +12073,9 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0fsigning_secrets\x18\n" +
 	" \x03(\v2-.spillway.v1.TenantChange.SigningSecretsEntryR\x0esigningSecrets\x124\n" +
 	"\abacklog\x18\v \x01(\v2\x1a.spillway.v1.BacklogChangeR\abacklog\x12F\n" +
-	"\x10setting_warnings\x18\f \x03(\v2\x1b.spillway.v1.SettingWarningR\x0fsettingWarnings\x1aA\n" +
+	"\x10setting_warnings\x18\f \x03(\v2\x1b.spillway.v1.SettingWarningR\x0fsettingWarnings\x12\x1c\n" +
+	"\tconnected\x18\r \x03(\tR\tconnected\x12\"\n" +
+	"\fdisconnected\x18\x0e \x03(\tR\fdisconnected\x1aA\n" +
 	"\x13SigningSecretsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xab\x01\n" +
@@ -11516,13 +12088,14 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\x04 \x01(\bR\n" +
 	"incomplete\x12\x1e\n" +
-	"\vcan_be_kept\x18\x05 \x01(\bR\tcanBeKept\"\xbb\x01\n" +
+	"\vcan_be_kept\x18\x05 \x01(\bR\tcanBeKept\"\xd3\x01\n" +
 	"\x14DeleteTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x18\n" +
 	"\atenants\x18\x02 \x03(\tR\atenants\x12,\n" +
 	"\x12delete_field_rules\x18\x03 \x01(\bR\x10deleteFieldRules\x12#\n" +
 	"\rvalidate_only\x18\x04 \x01(\bR\fvalidateOnly\x12\x14\n" +
-	"\x05purge\x18\x05 \x01(\bR\x05purge\"\x93\x01\n" +
+	"\x05purge\x18\x05 \x01(\bR\x05purge\x12\x16\n" +
+	"\x06remove\x18\x06 \x03(\tR\x06remove\"\x93\x01\n" +
 	"\x15DeleteTenantsResponse\x12\x18\n" +
 	"\atenants\x18\x01 \x01(\rR\atenants\x127\n" +
 	"\bbacklogs\x18\x02 \x03(\v2\x1b.spillway.v1.ExposedBacklogR\bbacklogs\x12'\n" +
@@ -11684,12 +12257,18 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x15STALL_CAUSE_NO_CREDIT\x10\n" +
 	"\x12\x19\n" +
 	"\x15STALL_CAUSE_NO_QUORUM\x10\v\x12\x14\n" +
-	"\x10STALL_CAUSE_HELD\x10\f*W\n" +
+	"\x10STALL_CAUSE_HELD\x10\f*\x9a\x01\n" +
+	"\fEndpointStep\x12\x1d\n" +
+	"\x19ENDPOINT_STEP_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14ENDPOINT_STEP_CREATE\x10\x01\x12\x19\n" +
+	"\x15ENDPOINT_STEP_CONNECT\x10\x02\x12\x1c\n" +
+	"\x18ENDPOINT_STEP_DISCONNECT\x10\x03\x12\x18\n" +
+	"\x14ENDPOINT_STEP_DELETE\x10\x04*W\n" +
 	"\n" +
 	"OverBudget\x12\x1b\n" +
 	"\x17OVER_BUDGET_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OVER_BUDGET_REFUSE\x10\x01\x12\x14\n" +
-	"\x10OVER_BUDGET_SKIP\x10\x022\x96<\n" +
+	"\x10OVER_BUDGET_SKIP\x10\x022\xcc=\n" +
 	"\fAdminService\x12b\n" +
 	"\x11CreateDestination\x12%.spillway.v1.CreateDestinationRequest\x1a&.spillway.v1.CreateDestinationResponse\x12b\n" +
 	"\x11UpdateDestination\x12%.spillway.v1.UpdateDestinationRequest\x1a&.spillway.v1.UpdateDestinationResponse\x12e\n" +
@@ -11733,7 +12312,9 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eListLiveEvents\x12\".spillway.v1.ListLiveEventsRequest\x1a#.spillway.v1.ListLiveEventsResponse\x12h\n" +
 	"\x13ListSettingWarnings\x12'.spillway.v1.ListSettingWarningsRequest\x1a(.spillway.v1.ListSettingWarningsResponse\x12S\n" +
 	"\fPatchTenants\x12 .spillway.v1.PatchTenantsRequest\x1a!.spillway.v1.PatchTenantsResponse\x12V\n" +
-	"\rUpdateTenants\x12!.spillway.v1.UpdateTenantsRequest\x1a\".spillway.v1.UpdateTenantsResponse\x12V\n" +
+	"\rUpdateTenants\x12!.spillway.v1.UpdateTenantsRequest\x1a\".spillway.v1.UpdateTenantsResponse\x12Y\n" +
+	"\x0eCreateEndpoint\x12\".spillway.v1.CreateEndpointRequest\x1a#.spillway.v1.CreateEndpointResponse\x12Y\n" +
+	"\x0eDeleteEndpoint\x12\".spillway.v1.DeleteEndpointRequest\x1a#.spillway.v1.DeleteEndpointResponse\x12V\n" +
 	"\rDeleteTenants\x12!.spillway.v1.DeleteTenantsRequest\x1a\".spillway.v1.DeleteTenantsResponse\x12J\n" +
 	"\tGetTenant\x12\x1d.spillway.v1.GetTenantRequest\x1a\x1e.spillway.v1.GetTenantResponse\x12P\n" +
 	"\vListTenants\x12\x1f.spillway.v1.ListTenantsRequest\x1a .spillway.v1.ListTenantsResponse\x12Y\n" +
@@ -11800,8 +12381,8 @@ func file_spillway_v1_admin_service_proto_rawDescGZIP() []byte {
 	return file_spillway_v1_admin_service_proto_rawDescData
 }
 
-var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 10)
-var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 133)
+var file_spillway_v1_admin_service_proto_enumTypes = make([]protoimpl.EnumInfo, 11)
+var file_spillway_v1_admin_service_proto_msgTypes = make([]protoimpl.MessageInfo, 137)
 var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(Ordering)(0),                         // 0: spillway.v1.Ordering
 	(DeadLetterPolicy)(0),                 // 1: spillway.v1.DeadLetterPolicy
@@ -11812,599 +12393,611 @@ var file_spillway_v1_admin_service_proto_goTypes = []any{
 	(WayOutKind)(0),                       // 6: spillway.v1.WayOutKind
 	(GateCause)(0),                        // 7: spillway.v1.GateCause
 	(StallCause)(0),                       // 8: spillway.v1.StallCause
-	(OverBudget)(0),                       // 9: spillway.v1.OverBudget
-	(*Destination)(nil),                   // 10: spillway.v1.Destination
-	(*DeliveryPolicy)(nil),                // 11: spillway.v1.DeliveryPolicy
-	(*Limit)(nil),                         // 12: spillway.v1.Limit
-	(*Retention)(nil),                     // 13: spillway.v1.Retention
-	(*TenantPolicy)(nil),                  // 14: spillway.v1.TenantPolicy
-	(*AdaptiveLimit)(nil),                 // 15: spillway.v1.AdaptiveLimit
-	(*Backoff)(nil),                       // 16: spillway.v1.Backoff
-	(*HttpTarget)(nil),                    // 17: spillway.v1.HttpTarget
-	(*CreateDestinationRequest)(nil),      // 18: spillway.v1.CreateDestinationRequest
-	(*CreateDestinationResponse)(nil),     // 19: spillway.v1.CreateDestinationResponse
-	(*UpdateDestinationRequest)(nil),      // 20: spillway.v1.UpdateDestinationRequest
-	(*UpdateDestinationResponse)(nil),     // 21: spillway.v1.UpdateDestinationResponse
-	(*UpdateDestinationsRequest)(nil),     // 22: spillway.v1.UpdateDestinationsRequest
-	(*UpdateDestinationsResponse)(nil),    // 23: spillway.v1.UpdateDestinationsResponse
-	(*RefusedDestination)(nil),            // 24: spillway.v1.RefusedDestination
-	(*DeleteDestinationRequest)(nil),      // 25: spillway.v1.DeleteDestinationRequest
-	(*DeleteDestinationResponse)(nil),     // 26: spillway.v1.DeleteDestinationResponse
-	(*GetDestinationRequest)(nil),         // 27: spillway.v1.GetDestinationRequest
-	(*GetDestinationResponse)(nil),        // 28: spillway.v1.GetDestinationResponse
-	(*ListDestinationsRequest)(nil),       // 29: spillway.v1.ListDestinationsRequest
-	(*ListDestinationsResponse)(nil),      // 30: spillway.v1.ListDestinationsResponse
-	(*GetWatermarkRequest)(nil),           // 31: spillway.v1.GetWatermarkRequest
-	(*GetWatermarkResponse)(nil),          // 32: spillway.v1.GetWatermarkResponse
-	(*Watermark)(nil),                     // 33: spillway.v1.Watermark
-	(*GetDestinationStatsRequest)(nil),    // 34: spillway.v1.GetDestinationStatsRequest
-	(*GetDestinationStatsResponse)(nil),   // 35: spillway.v1.GetDestinationStatsResponse
-	(*DestinationStats)(nil),              // 36: spillway.v1.DestinationStats
-	(*Failure)(nil),                       // 37: spillway.v1.Failure
-	(*ListDestinationStatsRequest)(nil),   // 38: spillway.v1.ListDestinationStatsRequest
-	(*ListDestinationStatsResponse)(nil),  // 39: spillway.v1.ListDestinationStatsResponse
-	(*DestinationReport)(nil),             // 40: spillway.v1.DestinationReport
-	(*DestinationTotals)(nil),             // 41: spillway.v1.DestinationTotals
-	(*ListDeadLettersRequest)(nil),        // 42: spillway.v1.ListDeadLettersRequest
-	(*ListDeadLettersResponse)(nil),       // 43: spillway.v1.ListDeadLettersResponse
-	(*DeadLetter)(nil),                    // 44: spillway.v1.DeadLetter
-	(*SummarizeDeadLettersRequest)(nil),   // 45: spillway.v1.SummarizeDeadLettersRequest
-	(*SummarizeDeadLettersResponse)(nil),  // 46: spillway.v1.SummarizeDeadLettersResponse
-	(*DeadLetterGroup)(nil),               // 47: spillway.v1.DeadLetterGroup
-	(*PurgeDeadLettersRequest)(nil),       // 48: spillway.v1.PurgeDeadLettersRequest
-	(*DeadLetterId)(nil),                  // 49: spillway.v1.DeadLetterId
-	(*PurgeDeadLettersResponse)(nil),      // 50: spillway.v1.PurgeDeadLettersResponse
-	(*RedriveDeadLettersRequest)(nil),     // 51: spillway.v1.RedriveDeadLettersRequest
-	(*RedriveDeadLettersResponse)(nil),    // 52: spillway.v1.RedriveDeadLettersResponse
-	(*ListQueuesRequest)(nil),             // 53: spillway.v1.ListQueuesRequest
-	(*ListQueuesResponse)(nil),            // 54: spillway.v1.ListQueuesResponse
-	(*WaitingQueue)(nil),                  // 55: spillway.v1.WaitingQueue
-	(*ListStuckQueuesRequest)(nil),        // 56: spillway.v1.ListStuckQueuesRequest
-	(*ListStuckQueuesResponse)(nil),       // 57: spillway.v1.ListStuckQueuesResponse
-	(*StuckQueue)(nil),                    // 58: spillway.v1.StuckQueue
-	(*RetryStuckQueuesRequest)(nil),       // 59: spillway.v1.RetryStuckQueuesRequest
-	(*RetryStuckQueuesResponse)(nil),      // 60: spillway.v1.RetryStuckQueuesResponse
-	(*DeadLetterStuckQueuesRequest)(nil),  // 61: spillway.v1.DeadLetterStuckQueuesRequest
-	(*DeadLetterStuckQueuesResponse)(nil), // 62: spillway.v1.DeadLetterStuckQueuesResponse
-	(*PeekMessagesRequest)(nil),           // 63: spillway.v1.PeekMessagesRequest
-	(*PeekMessagesResponse)(nil),          // 64: spillway.v1.PeekMessagesResponse
-	(*PeekedMessage)(nil),                 // 65: spillway.v1.PeekedMessage
-	(*FindMessageRequest)(nil),            // 66: spillway.v1.FindMessageRequest
-	(*FindMessageResponse)(nil),           // 67: spillway.v1.FindMessageResponse
-	(*SearchMessagesRequest)(nil),         // 68: spillway.v1.SearchMessagesRequest
-	(*SearchMessagesResponse)(nil),        // 69: spillway.v1.SearchMessagesResponse
-	(*MissedTarget)(nil),                  // 70: spillway.v1.MissedTarget
-	(*FoundMessage)(nil),                  // 71: spillway.v1.FoundMessage
-	(*SearchUserRequest)(nil),             // 72: spillway.v1.SearchUserRequest
-	(*SearchUserResponse)(nil),            // 73: spillway.v1.SearchUserResponse
-	(*LoadedWarehouse)(nil),               // 74: spillway.v1.LoadedWarehouse
-	(*WayOut)(nil),                        // 75: spillway.v1.WayOut
-	(*PurgeMessagesRequest)(nil),          // 76: spillway.v1.PurgeMessagesRequest
-	(*PurgeMessagesResponse)(nil),         // 77: spillway.v1.PurgeMessagesResponse
-	(*PauseDeliveryRequest)(nil),          // 78: spillway.v1.PauseDeliveryRequest
-	(*PauseDeliveryResponse)(nil),         // 79: spillway.v1.PauseDeliveryResponse
-	(*ResumeDeliveryRequest)(nil),         // 80: spillway.v1.ResumeDeliveryRequest
-	(*ResumeDeliveryResponse)(nil),        // 81: spillway.v1.ResumeDeliveryResponse
-	(*ParkDeliveryRequest)(nil),           // 82: spillway.v1.ParkDeliveryRequest
-	(*ParkDeliveryResponse)(nil),          // 83: spillway.v1.ParkDeliveryResponse
-	(*UnparkDeliveryRequest)(nil),         // 84: spillway.v1.UnparkDeliveryRequest
-	(*UnparkDeliveryResponse)(nil),        // 85: spillway.v1.UnparkDeliveryResponse
-	(*ListGatesRequest)(nil),              // 86: spillway.v1.ListGatesRequest
-	(*ListGatesResponse)(nil),             // 87: spillway.v1.ListGatesResponse
-	(*Gate)(nil),                          // 88: spillway.v1.Gate
-	(*ExplainRequest)(nil),                // 89: spillway.v1.ExplainRequest
-	(*ExplainResponse)(nil),               // 90: spillway.v1.ExplainResponse
-	(*DescribeTenantRequest)(nil),         // 91: spillway.v1.DescribeTenantRequest
-	(*DescribeTenantResponse)(nil),        // 92: spillway.v1.DescribeTenantResponse
-	(*TenantDestination)(nil),             // 93: spillway.v1.TenantDestination
-	(*ListTopTenantsRequest)(nil),         // 94: spillway.v1.ListTopTenantsRequest
-	(*ListTopTenantsResponse)(nil),        // 95: spillway.v1.ListTopTenantsResponse
-	(*TenantStats)(nil),                   // 96: spillway.v1.TenantStats
-	(*Tenant)(nil),                        // 97: spillway.v1.Tenant
-	(*Subscription)(nil),                  // 98: spillway.v1.Subscription
-	(*PatchTenantsRequest)(nil),           // 99: spillway.v1.PatchTenantsRequest
-	(*TenantPlace)(nil),                   // 100: spillway.v1.TenantPlace
-	(*PatchTenantsResponse)(nil),          // 101: spillway.v1.PatchTenantsResponse
-	(*UpdateTenantsRequest)(nil),          // 102: spillway.v1.UpdateTenantsRequest
-	(*UpdateTenantsResponse)(nil),         // 103: spillway.v1.UpdateTenantsResponse
-	(*TenantChange)(nil),                  // 104: spillway.v1.TenantChange
-	(*BacklogChange)(nil),                 // 105: spillway.v1.BacklogChange
-	(*DeleteTenantsRequest)(nil),          // 106: spillway.v1.DeleteTenantsRequest
-	(*DeleteTenantsResponse)(nil),         // 107: spillway.v1.DeleteTenantsResponse
-	(*ExposedBacklog)(nil),                // 108: spillway.v1.ExposedBacklog
-	(*GetTenantRequest)(nil),              // 109: spillway.v1.GetTenantRequest
-	(*GetTenantResponse)(nil),             // 110: spillway.v1.GetTenantResponse
-	(*ListTenantsRequest)(nil),            // 111: spillway.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),           // 112: spillway.v1.ListTenantsResponse
-	(*Route)(nil),                         // 113: spillway.v1.Route
-	(*RouteTarget)(nil),                   // 114: spillway.v1.RouteTarget
-	(*CreateRouteRequest)(nil),            // 115: spillway.v1.CreateRouteRequest
-	(*CreateRouteResponse)(nil),           // 116: spillway.v1.CreateRouteResponse
-	(*UpdateRouteRequest)(nil),            // 117: spillway.v1.UpdateRouteRequest
-	(*UpdateRouteResponse)(nil),           // 118: spillway.v1.UpdateRouteResponse
-	(*ValidateDefinitionsRequest)(nil),    // 119: spillway.v1.ValidateDefinitionsRequest
-	(*RemovedPaths)(nil),                  // 120: spillway.v1.RemovedPaths
-	(*ValidateDefinitionsResponse)(nil),   // 121: spillway.v1.ValidateDefinitionsResponse
-	(*DefinitionVerdict)(nil),             // 122: spillway.v1.DefinitionVerdict
-	(*GetRouteRequest)(nil),               // 123: spillway.v1.GetRouteRequest
-	(*GetRouteResponse)(nil),              // 124: spillway.v1.GetRouteResponse
-	(*ListRoutesRequest)(nil),             // 125: spillway.v1.ListRoutesRequest
-	(*ListRoutesResponse)(nil),            // 126: spillway.v1.ListRoutesResponse
-	(*DeleteRouteRequest)(nil),            // 127: spillway.v1.DeleteRouteRequest
-	(*DeleteRouteResponse)(nil),           // 128: spillway.v1.DeleteRouteResponse
-	(*ColocateRouteRequest)(nil),          // 129: spillway.v1.ColocateRouteRequest
-	(*ColocateRouteResponse)(nil),         // 130: spillway.v1.ColocateRouteResponse
-	(*Colocation)(nil),                    // 131: spillway.v1.Colocation
-	nil,                                   // 132: spillway.v1.DeliveryPolicy.TenantsEntry
-	nil,                                   // 133: spillway.v1.DeliveryPolicy.NeedsEntry
-	nil,                                   // 134: spillway.v1.HttpTarget.HeadersEntry
-	nil,                                   // 135: spillway.v1.HttpTarget.StatusesEntry
-	nil,                                   // 136: spillway.v1.HttpTarget.SecretsEntry
-	nil,                                   // 137: spillway.v1.HttpTarget.SigningSecretEndsEntry
-	nil,                                   // 138: spillway.v1.HttpTarget.ValuesEntry
-	nil,                                   // 139: spillway.v1.Tenant.SubscriptionsEntry
-	nil,                                   // 140: spillway.v1.TenantPlace.RefusedEntry
-	nil,                                   // 141: spillway.v1.TenantChange.SigningSecretsEntry
-	nil,                                   // 142: spillway.v1.ValidateDefinitionsRequest.RemoveEntry
-	(*durationpb.Duration)(nil),           // 143: google.protobuf.Duration
-	(*OAuth2)(nil),                        // 144: spillway.v1.OAuth2
-	(*Certificates)(nil),                  // 145: spillway.v1.Certificates
-	(*Batch)(nil),                         // 146: spillway.v1.Batch
-	(*HttpMapping)(nil),                   // 147: spillway.v1.HttpMapping
-	(*AwsLogin)(nil),                      // 148: spillway.v1.AwsLogin
-	(*Signature)(nil),                     // 149: spillway.v1.Signature
-	(*timestamppb.Timestamp)(nil),         // 150: google.protobuf.Timestamp
-	(Outcome)(0),                          // 151: spillway.v1.Outcome
-	(*Message)(nil),                       // 152: spillway.v1.Message
-	(DropReason)(0),                       // 153: spillway.v1.DropReason
-	(WarehouseProgress)(0),                // 154: spillway.v1.WarehouseProgress
-	(*Attempt)(nil),                       // 155: spillway.v1.Attempt
-	(*Delivery)(nil),                      // 156: spillway.v1.Delivery
-	(*Problem)(nil),                       // 157: spillway.v1.Problem
-	(*Setup)(nil),                         // 158: spillway.v1.Setup
-	(LoginStatus)(0),                      // 159: spillway.v1.LoginStatus
-	(*LoginGrant)(nil),                    // 160: spillway.v1.LoginGrant
-	(*Endpoint)(nil),                      // 161: spillway.v1.Endpoint
-	(*SettingWarning)(nil),                // 162: spillway.v1.SettingWarning
-	(*Need)(nil),                          // 163: spillway.v1.Need
-	(*SetPlanRequest)(nil),                // 164: spillway.v1.SetPlanRequest
-	(*GetPlanRequest)(nil),                // 165: spillway.v1.GetPlanRequest
-	(*DeletePlanRequest)(nil),             // 166: spillway.v1.DeletePlanRequest
-	(*ListPlansRequest)(nil),              // 167: spillway.v1.ListPlansRequest
-	(*SearchTenantsRequest)(nil),          // 168: spillway.v1.SearchTenantsRequest
-	(*ListEventNamesRequest)(nil),         // 169: spillway.v1.ListEventNamesRequest
-	(*ListLiveEventsRequest)(nil),         // 170: spillway.v1.ListLiveEventsRequest
-	(*ListSettingWarningsRequest)(nil),    // 171: spillway.v1.ListSettingWarningsRequest
-	(*RecordAttemptsRequest)(nil),         // 172: spillway.v1.RecordAttemptsRequest
-	(*RecordSyncRequest)(nil),             // 173: spillway.v1.RecordSyncRequest
-	(*ListLastSyncsRequest)(nil),          // 174: spillway.v1.ListLastSyncsRequest
-	(*RecordTablesRequest)(nil),           // 175: spillway.v1.RecordTablesRequest
-	(*ListWarehouseTablesRequest)(nil),    // 176: spillway.v1.ListWarehouseTablesRequest
-	(*ForgetTablesRequest)(nil),           // 177: spillway.v1.ForgetTablesRequest
-	(*SwapLoginStateRequest)(nil),         // 178: spillway.v1.SwapLoginStateRequest
-	(*BeginLoginRequest)(nil),             // 179: spillway.v1.BeginLoginRequest
-	(*FinishLoginRequest)(nil),            // 180: spillway.v1.FinishLoginRequest
-	(*ExchangeLoginCodesRequest)(nil),     // 181: spillway.v1.ExchangeLoginCodesRequest
-	(*ListAttemptsRequest)(nil),           // 182: spillway.v1.ListAttemptsRequest
-	(*ListViolationsRequest)(nil),         // 183: spillway.v1.ListViolationsRequest
-	(*ListDeliveriesRequest)(nil),         // 184: spillway.v1.ListDeliveriesRequest
-	(*ListDeliveryCountsRequest)(nil),     // 185: spillway.v1.ListDeliveryCountsRequest
-	(*GetHistoryRequest)(nil),             // 186: spillway.v1.GetHistoryRequest
-	(*GetUsageRequest)(nil),               // 187: spillway.v1.GetUsageRequest
-	(*ReplayMessagesRequest)(nil),         // 188: spillway.v1.ReplayMessagesRequest
-	(*SendTestEventRequest)(nil),          // 189: spillway.v1.SendTestEventRequest
-	(*EraseRequest)(nil),                  // 190: spillway.v1.EraseRequest
-	(*GetErasuresRequest)(nil),            // 191: spillway.v1.GetErasuresRequest
-	(*ListErasuresRequest)(nil),           // 192: spillway.v1.ListErasuresRequest
-	(*LiftSuppressionsRequest)(nil),       // 193: spillway.v1.LiftSuppressionsRequest
-	(*RecordScrubRequest)(nil),            // 194: spillway.v1.RecordScrubRequest
-	(*RotateSigningSecretRequest)(nil),    // 195: spillway.v1.RotateSigningSecretRequest
-	(*CreateTokenRequest)(nil),            // 196: spillway.v1.CreateTokenRequest
-	(*CreatePortalLinkRequest)(nil),       // 197: spillway.v1.CreatePortalLinkRequest
-	(*AddSourcesRequest)(nil),             // 198: spillway.v1.AddSourcesRequest
-	(*ListSourcesRequest)(nil),            // 199: spillway.v1.ListSourcesRequest
-	(*RemoveSourceRequest)(nil),           // 200: spillway.v1.RemoveSourceRequest
-	(*ListWriteKeysRequest)(nil),          // 201: spillway.v1.ListWriteKeysRequest
-	(*CreateWriteKeyRequest)(nil),         // 202: spillway.v1.CreateWriteKeyRequest
-	(*ImportWriteKeyRequest)(nil),         // 203: spillway.v1.ImportWriteKeyRequest
-	(*UpdateWriteKeyRequest)(nil),         // 204: spillway.v1.UpdateWriteKeyRequest
-	(*RevokeWriteKeyRequest)(nil),         // 205: spillway.v1.RevokeWriteKeyRequest
-	(*ListTokensRequest)(nil),             // 206: spillway.v1.ListTokensRequest
-	(*RevokeTokenRequest)(nil),            // 207: spillway.v1.RevokeTokenRequest
-	(*GetCallerRequest)(nil),              // 208: spillway.v1.GetCallerRequest
-	(*SetPlanResponse)(nil),               // 209: spillway.v1.SetPlanResponse
-	(*GetPlanResponse)(nil),               // 210: spillway.v1.GetPlanResponse
-	(*DeletePlanResponse)(nil),            // 211: spillway.v1.DeletePlanResponse
-	(*ListPlansResponse)(nil),             // 212: spillway.v1.ListPlansResponse
-	(*SearchTenantsResponse)(nil),         // 213: spillway.v1.SearchTenantsResponse
-	(*ListEventNamesResponse)(nil),        // 214: spillway.v1.ListEventNamesResponse
-	(*ListLiveEventsResponse)(nil),        // 215: spillway.v1.ListLiveEventsResponse
-	(*ListSettingWarningsResponse)(nil),   // 216: spillway.v1.ListSettingWarningsResponse
-	(*RecordAttemptsResponse)(nil),        // 217: spillway.v1.RecordAttemptsResponse
-	(*RecordSyncResponse)(nil),            // 218: spillway.v1.RecordSyncResponse
-	(*ListLastSyncsResponse)(nil),         // 219: spillway.v1.ListLastSyncsResponse
-	(*RecordTablesResponse)(nil),          // 220: spillway.v1.RecordTablesResponse
-	(*ListWarehouseTablesResponse)(nil),   // 221: spillway.v1.ListWarehouseTablesResponse
-	(*ForgetTablesResponse)(nil),          // 222: spillway.v1.ForgetTablesResponse
-	(*SwapLoginStateResponse)(nil),        // 223: spillway.v1.SwapLoginStateResponse
-	(*BeginLoginResponse)(nil),            // 224: spillway.v1.BeginLoginResponse
-	(*FinishLoginResponse)(nil),           // 225: spillway.v1.FinishLoginResponse
-	(*ExchangeLoginCodesResponse)(nil),    // 226: spillway.v1.ExchangeLoginCodesResponse
-	(*ListAttemptsResponse)(nil),          // 227: spillway.v1.ListAttemptsResponse
-	(*ListViolationsResponse)(nil),        // 228: spillway.v1.ListViolationsResponse
-	(*ListDeliveriesResponse)(nil),        // 229: spillway.v1.ListDeliveriesResponse
-	(*ListDeliveryCountsResponse)(nil),    // 230: spillway.v1.ListDeliveryCountsResponse
-	(*GetHistoryResponse)(nil),            // 231: spillway.v1.GetHistoryResponse
-	(*GetUsageResponse)(nil),              // 232: spillway.v1.GetUsageResponse
-	(*ReplayMessagesResponse)(nil),        // 233: spillway.v1.ReplayMessagesResponse
-	(*SendTestEventResponse)(nil),         // 234: spillway.v1.SendTestEventResponse
-	(*EraseResponse)(nil),                 // 235: spillway.v1.EraseResponse
-	(*GetErasuresResponse)(nil),           // 236: spillway.v1.GetErasuresResponse
-	(*ListErasuresResponse)(nil),          // 237: spillway.v1.ListErasuresResponse
-	(*LiftSuppressionsResponse)(nil),      // 238: spillway.v1.LiftSuppressionsResponse
-	(*RecordScrubResponse)(nil),           // 239: spillway.v1.RecordScrubResponse
-	(*RotateSigningSecretResponse)(nil),   // 240: spillway.v1.RotateSigningSecretResponse
-	(*CreateTokenResponse)(nil),           // 241: spillway.v1.CreateTokenResponse
-	(*CreatePortalLinkResponse)(nil),      // 242: spillway.v1.CreatePortalLinkResponse
-	(*AddSourcesResponse)(nil),            // 243: spillway.v1.AddSourcesResponse
-	(*ListSourcesResponse)(nil),           // 244: spillway.v1.ListSourcesResponse
-	(*RemoveSourceResponse)(nil),          // 245: spillway.v1.RemoveSourceResponse
-	(*ListWriteKeysResponse)(nil),         // 246: spillway.v1.ListWriteKeysResponse
-	(*CreateWriteKeyResponse)(nil),        // 247: spillway.v1.CreateWriteKeyResponse
-	(*ImportWriteKeyResponse)(nil),        // 248: spillway.v1.ImportWriteKeyResponse
-	(*UpdateWriteKeyResponse)(nil),        // 249: spillway.v1.UpdateWriteKeyResponse
-	(*RevokeWriteKeyResponse)(nil),        // 250: spillway.v1.RevokeWriteKeyResponse
-	(*ListTokensResponse)(nil),            // 251: spillway.v1.ListTokensResponse
-	(*RevokeTokenResponse)(nil),           // 252: spillway.v1.RevokeTokenResponse
-	(*GetCallerResponse)(nil),             // 253: spillway.v1.GetCallerResponse
+	(EndpointStep)(0),                     // 9: spillway.v1.EndpointStep
+	(OverBudget)(0),                       // 10: spillway.v1.OverBudget
+	(*Destination)(nil),                   // 11: spillway.v1.Destination
+	(*DeliveryPolicy)(nil),                // 12: spillway.v1.DeliveryPolicy
+	(*Limit)(nil),                         // 13: spillway.v1.Limit
+	(*Retention)(nil),                     // 14: spillway.v1.Retention
+	(*TenantPolicy)(nil),                  // 15: spillway.v1.TenantPolicy
+	(*AdaptiveLimit)(nil),                 // 16: spillway.v1.AdaptiveLimit
+	(*Backoff)(nil),                       // 17: spillway.v1.Backoff
+	(*HttpTarget)(nil),                    // 18: spillway.v1.HttpTarget
+	(*CreateDestinationRequest)(nil),      // 19: spillway.v1.CreateDestinationRequest
+	(*CreateDestinationResponse)(nil),     // 20: spillway.v1.CreateDestinationResponse
+	(*UpdateDestinationRequest)(nil),      // 21: spillway.v1.UpdateDestinationRequest
+	(*UpdateDestinationResponse)(nil),     // 22: spillway.v1.UpdateDestinationResponse
+	(*UpdateDestinationsRequest)(nil),     // 23: spillway.v1.UpdateDestinationsRequest
+	(*UpdateDestinationsResponse)(nil),    // 24: spillway.v1.UpdateDestinationsResponse
+	(*RefusedDestination)(nil),            // 25: spillway.v1.RefusedDestination
+	(*DeleteDestinationRequest)(nil),      // 26: spillway.v1.DeleteDestinationRequest
+	(*DeleteDestinationResponse)(nil),     // 27: spillway.v1.DeleteDestinationResponse
+	(*GetDestinationRequest)(nil),         // 28: spillway.v1.GetDestinationRequest
+	(*GetDestinationResponse)(nil),        // 29: spillway.v1.GetDestinationResponse
+	(*ListDestinationsRequest)(nil),       // 30: spillway.v1.ListDestinationsRequest
+	(*ListDestinationsResponse)(nil),      // 31: spillway.v1.ListDestinationsResponse
+	(*GetWatermarkRequest)(nil),           // 32: spillway.v1.GetWatermarkRequest
+	(*GetWatermarkResponse)(nil),          // 33: spillway.v1.GetWatermarkResponse
+	(*Watermark)(nil),                     // 34: spillway.v1.Watermark
+	(*GetDestinationStatsRequest)(nil),    // 35: spillway.v1.GetDestinationStatsRequest
+	(*GetDestinationStatsResponse)(nil),   // 36: spillway.v1.GetDestinationStatsResponse
+	(*DestinationStats)(nil),              // 37: spillway.v1.DestinationStats
+	(*Failure)(nil),                       // 38: spillway.v1.Failure
+	(*ListDestinationStatsRequest)(nil),   // 39: spillway.v1.ListDestinationStatsRequest
+	(*ListDestinationStatsResponse)(nil),  // 40: spillway.v1.ListDestinationStatsResponse
+	(*DestinationReport)(nil),             // 41: spillway.v1.DestinationReport
+	(*DestinationTotals)(nil),             // 42: spillway.v1.DestinationTotals
+	(*ListDeadLettersRequest)(nil),        // 43: spillway.v1.ListDeadLettersRequest
+	(*ListDeadLettersResponse)(nil),       // 44: spillway.v1.ListDeadLettersResponse
+	(*DeadLetter)(nil),                    // 45: spillway.v1.DeadLetter
+	(*SummarizeDeadLettersRequest)(nil),   // 46: spillway.v1.SummarizeDeadLettersRequest
+	(*SummarizeDeadLettersResponse)(nil),  // 47: spillway.v1.SummarizeDeadLettersResponse
+	(*DeadLetterGroup)(nil),               // 48: spillway.v1.DeadLetterGroup
+	(*PurgeDeadLettersRequest)(nil),       // 49: spillway.v1.PurgeDeadLettersRequest
+	(*DeadLetterId)(nil),                  // 50: spillway.v1.DeadLetterId
+	(*PurgeDeadLettersResponse)(nil),      // 51: spillway.v1.PurgeDeadLettersResponse
+	(*RedriveDeadLettersRequest)(nil),     // 52: spillway.v1.RedriveDeadLettersRequest
+	(*RedriveDeadLettersResponse)(nil),    // 53: spillway.v1.RedriveDeadLettersResponse
+	(*ListQueuesRequest)(nil),             // 54: spillway.v1.ListQueuesRequest
+	(*ListQueuesResponse)(nil),            // 55: spillway.v1.ListQueuesResponse
+	(*WaitingQueue)(nil),                  // 56: spillway.v1.WaitingQueue
+	(*ListStuckQueuesRequest)(nil),        // 57: spillway.v1.ListStuckQueuesRequest
+	(*ListStuckQueuesResponse)(nil),       // 58: spillway.v1.ListStuckQueuesResponse
+	(*StuckQueue)(nil),                    // 59: spillway.v1.StuckQueue
+	(*RetryStuckQueuesRequest)(nil),       // 60: spillway.v1.RetryStuckQueuesRequest
+	(*RetryStuckQueuesResponse)(nil),      // 61: spillway.v1.RetryStuckQueuesResponse
+	(*DeadLetterStuckQueuesRequest)(nil),  // 62: spillway.v1.DeadLetterStuckQueuesRequest
+	(*DeadLetterStuckQueuesResponse)(nil), // 63: spillway.v1.DeadLetterStuckQueuesResponse
+	(*PeekMessagesRequest)(nil),           // 64: spillway.v1.PeekMessagesRequest
+	(*PeekMessagesResponse)(nil),          // 65: spillway.v1.PeekMessagesResponse
+	(*PeekedMessage)(nil),                 // 66: spillway.v1.PeekedMessage
+	(*FindMessageRequest)(nil),            // 67: spillway.v1.FindMessageRequest
+	(*FindMessageResponse)(nil),           // 68: spillway.v1.FindMessageResponse
+	(*SearchMessagesRequest)(nil),         // 69: spillway.v1.SearchMessagesRequest
+	(*SearchMessagesResponse)(nil),        // 70: spillway.v1.SearchMessagesResponse
+	(*MissedTarget)(nil),                  // 71: spillway.v1.MissedTarget
+	(*FoundMessage)(nil),                  // 72: spillway.v1.FoundMessage
+	(*SearchUserRequest)(nil),             // 73: spillway.v1.SearchUserRequest
+	(*SearchUserResponse)(nil),            // 74: spillway.v1.SearchUserResponse
+	(*LoadedWarehouse)(nil),               // 75: spillway.v1.LoadedWarehouse
+	(*WayOut)(nil),                        // 76: spillway.v1.WayOut
+	(*PurgeMessagesRequest)(nil),          // 77: spillway.v1.PurgeMessagesRequest
+	(*PurgeMessagesResponse)(nil),         // 78: spillway.v1.PurgeMessagesResponse
+	(*PauseDeliveryRequest)(nil),          // 79: spillway.v1.PauseDeliveryRequest
+	(*PauseDeliveryResponse)(nil),         // 80: spillway.v1.PauseDeliveryResponse
+	(*ResumeDeliveryRequest)(nil),         // 81: spillway.v1.ResumeDeliveryRequest
+	(*ResumeDeliveryResponse)(nil),        // 82: spillway.v1.ResumeDeliveryResponse
+	(*ParkDeliveryRequest)(nil),           // 83: spillway.v1.ParkDeliveryRequest
+	(*ParkDeliveryResponse)(nil),          // 84: spillway.v1.ParkDeliveryResponse
+	(*UnparkDeliveryRequest)(nil),         // 85: spillway.v1.UnparkDeliveryRequest
+	(*UnparkDeliveryResponse)(nil),        // 86: spillway.v1.UnparkDeliveryResponse
+	(*ListGatesRequest)(nil),              // 87: spillway.v1.ListGatesRequest
+	(*ListGatesResponse)(nil),             // 88: spillway.v1.ListGatesResponse
+	(*Gate)(nil),                          // 89: spillway.v1.Gate
+	(*ExplainRequest)(nil),                // 90: spillway.v1.ExplainRequest
+	(*ExplainResponse)(nil),               // 91: spillway.v1.ExplainResponse
+	(*DescribeTenantRequest)(nil),         // 92: spillway.v1.DescribeTenantRequest
+	(*DescribeTenantResponse)(nil),        // 93: spillway.v1.DescribeTenantResponse
+	(*TenantDestination)(nil),             // 94: spillway.v1.TenantDestination
+	(*ListTopTenantsRequest)(nil),         // 95: spillway.v1.ListTopTenantsRequest
+	(*ListTopTenantsResponse)(nil),        // 96: spillway.v1.ListTopTenantsResponse
+	(*TenantStats)(nil),                   // 97: spillway.v1.TenantStats
+	(*Tenant)(nil),                        // 98: spillway.v1.Tenant
+	(*Subscription)(nil),                  // 99: spillway.v1.Subscription
+	(*PatchTenantsRequest)(nil),           // 100: spillway.v1.PatchTenantsRequest
+	(*TenantPlace)(nil),                   // 101: spillway.v1.TenantPlace
+	(*CreateEndpointRequest)(nil),         // 102: spillway.v1.CreateEndpointRequest
+	(*CreateEndpointResponse)(nil),        // 103: spillway.v1.CreateEndpointResponse
+	(*DeleteEndpointRequest)(nil),         // 104: spillway.v1.DeleteEndpointRequest
+	(*DeleteEndpointResponse)(nil),        // 105: spillway.v1.DeleteEndpointResponse
+	(*PatchTenantsResponse)(nil),          // 106: spillway.v1.PatchTenantsResponse
+	(*UpdateTenantsRequest)(nil),          // 107: spillway.v1.UpdateTenantsRequest
+	(*UpdateTenantsResponse)(nil),         // 108: spillway.v1.UpdateTenantsResponse
+	(*TenantChange)(nil),                  // 109: spillway.v1.TenantChange
+	(*BacklogChange)(nil),                 // 110: spillway.v1.BacklogChange
+	(*DeleteTenantsRequest)(nil),          // 111: spillway.v1.DeleteTenantsRequest
+	(*DeleteTenantsResponse)(nil),         // 112: spillway.v1.DeleteTenantsResponse
+	(*ExposedBacklog)(nil),                // 113: spillway.v1.ExposedBacklog
+	(*GetTenantRequest)(nil),              // 114: spillway.v1.GetTenantRequest
+	(*GetTenantResponse)(nil),             // 115: spillway.v1.GetTenantResponse
+	(*ListTenantsRequest)(nil),            // 116: spillway.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),           // 117: spillway.v1.ListTenantsResponse
+	(*Route)(nil),                         // 118: spillway.v1.Route
+	(*RouteTarget)(nil),                   // 119: spillway.v1.RouteTarget
+	(*CreateRouteRequest)(nil),            // 120: spillway.v1.CreateRouteRequest
+	(*CreateRouteResponse)(nil),           // 121: spillway.v1.CreateRouteResponse
+	(*UpdateRouteRequest)(nil),            // 122: spillway.v1.UpdateRouteRequest
+	(*UpdateRouteResponse)(nil),           // 123: spillway.v1.UpdateRouteResponse
+	(*ValidateDefinitionsRequest)(nil),    // 124: spillway.v1.ValidateDefinitionsRequest
+	(*RemovedPaths)(nil),                  // 125: spillway.v1.RemovedPaths
+	(*ValidateDefinitionsResponse)(nil),   // 126: spillway.v1.ValidateDefinitionsResponse
+	(*DefinitionVerdict)(nil),             // 127: spillway.v1.DefinitionVerdict
+	(*GetRouteRequest)(nil),               // 128: spillway.v1.GetRouteRequest
+	(*GetRouteResponse)(nil),              // 129: spillway.v1.GetRouteResponse
+	(*ListRoutesRequest)(nil),             // 130: spillway.v1.ListRoutesRequest
+	(*ListRoutesResponse)(nil),            // 131: spillway.v1.ListRoutesResponse
+	(*DeleteRouteRequest)(nil),            // 132: spillway.v1.DeleteRouteRequest
+	(*DeleteRouteResponse)(nil),           // 133: spillway.v1.DeleteRouteResponse
+	(*ColocateRouteRequest)(nil),          // 134: spillway.v1.ColocateRouteRequest
+	(*ColocateRouteResponse)(nil),         // 135: spillway.v1.ColocateRouteResponse
+	(*Colocation)(nil),                    // 136: spillway.v1.Colocation
+	nil,                                   // 137: spillway.v1.DeliveryPolicy.TenantsEntry
+	nil,                                   // 138: spillway.v1.DeliveryPolicy.NeedsEntry
+	nil,                                   // 139: spillway.v1.HttpTarget.HeadersEntry
+	nil,                                   // 140: spillway.v1.HttpTarget.StatusesEntry
+	nil,                                   // 141: spillway.v1.HttpTarget.SecretsEntry
+	nil,                                   // 142: spillway.v1.HttpTarget.SigningSecretEndsEntry
+	nil,                                   // 143: spillway.v1.HttpTarget.ValuesEntry
+	nil,                                   // 144: spillway.v1.Tenant.SubscriptionsEntry
+	nil,                                   // 145: spillway.v1.TenantPlace.RefusedEntry
+	nil,                                   // 146: spillway.v1.TenantChange.SigningSecretsEntry
+	nil,                                   // 147: spillway.v1.ValidateDefinitionsRequest.RemoveEntry
+	(*durationpb.Duration)(nil),           // 148: google.protobuf.Duration
+	(*OAuth2)(nil),                        // 149: spillway.v1.OAuth2
+	(*Certificates)(nil),                  // 150: spillway.v1.Certificates
+	(*Batch)(nil),                         // 151: spillway.v1.Batch
+	(*HttpMapping)(nil),                   // 152: spillway.v1.HttpMapping
+	(*AwsLogin)(nil),                      // 153: spillway.v1.AwsLogin
+	(*Signature)(nil),                     // 154: spillway.v1.Signature
+	(*timestamppb.Timestamp)(nil),         // 155: google.protobuf.Timestamp
+	(Outcome)(0),                          // 156: spillway.v1.Outcome
+	(*Message)(nil),                       // 157: spillway.v1.Message
+	(DropReason)(0),                       // 158: spillway.v1.DropReason
+	(WarehouseProgress)(0),                // 159: spillway.v1.WarehouseProgress
+	(*Attempt)(nil),                       // 160: spillway.v1.Attempt
+	(*Delivery)(nil),                      // 161: spillway.v1.Delivery
+	(*Problem)(nil),                       // 162: spillway.v1.Problem
+	(*Setup)(nil),                         // 163: spillway.v1.Setup
+	(LoginStatus)(0),                      // 164: spillway.v1.LoginStatus
+	(*LoginGrant)(nil),                    // 165: spillway.v1.LoginGrant
+	(*Endpoint)(nil),                      // 166: spillway.v1.Endpoint
+	(*SettingWarning)(nil),                // 167: spillway.v1.SettingWarning
+	(*Need)(nil),                          // 168: spillway.v1.Need
+	(*SetPlanRequest)(nil),                // 169: spillway.v1.SetPlanRequest
+	(*GetPlanRequest)(nil),                // 170: spillway.v1.GetPlanRequest
+	(*DeletePlanRequest)(nil),             // 171: spillway.v1.DeletePlanRequest
+	(*ListPlansRequest)(nil),              // 172: spillway.v1.ListPlansRequest
+	(*SearchTenantsRequest)(nil),          // 173: spillway.v1.SearchTenantsRequest
+	(*ListEventNamesRequest)(nil),         // 174: spillway.v1.ListEventNamesRequest
+	(*ListLiveEventsRequest)(nil),         // 175: spillway.v1.ListLiveEventsRequest
+	(*ListSettingWarningsRequest)(nil),    // 176: spillway.v1.ListSettingWarningsRequest
+	(*RecordAttemptsRequest)(nil),         // 177: spillway.v1.RecordAttemptsRequest
+	(*RecordSyncRequest)(nil),             // 178: spillway.v1.RecordSyncRequest
+	(*ListLastSyncsRequest)(nil),          // 179: spillway.v1.ListLastSyncsRequest
+	(*RecordTablesRequest)(nil),           // 180: spillway.v1.RecordTablesRequest
+	(*ListWarehouseTablesRequest)(nil),    // 181: spillway.v1.ListWarehouseTablesRequest
+	(*ForgetTablesRequest)(nil),           // 182: spillway.v1.ForgetTablesRequest
+	(*SwapLoginStateRequest)(nil),         // 183: spillway.v1.SwapLoginStateRequest
+	(*BeginLoginRequest)(nil),             // 184: spillway.v1.BeginLoginRequest
+	(*FinishLoginRequest)(nil),            // 185: spillway.v1.FinishLoginRequest
+	(*ExchangeLoginCodesRequest)(nil),     // 186: spillway.v1.ExchangeLoginCodesRequest
+	(*ListAttemptsRequest)(nil),           // 187: spillway.v1.ListAttemptsRequest
+	(*ListViolationsRequest)(nil),         // 188: spillway.v1.ListViolationsRequest
+	(*ListDeliveriesRequest)(nil),         // 189: spillway.v1.ListDeliveriesRequest
+	(*ListDeliveryCountsRequest)(nil),     // 190: spillway.v1.ListDeliveryCountsRequest
+	(*GetHistoryRequest)(nil),             // 191: spillway.v1.GetHistoryRequest
+	(*GetUsageRequest)(nil),               // 192: spillway.v1.GetUsageRequest
+	(*ReplayMessagesRequest)(nil),         // 193: spillway.v1.ReplayMessagesRequest
+	(*SendTestEventRequest)(nil),          // 194: spillway.v1.SendTestEventRequest
+	(*EraseRequest)(nil),                  // 195: spillway.v1.EraseRequest
+	(*GetErasuresRequest)(nil),            // 196: spillway.v1.GetErasuresRequest
+	(*ListErasuresRequest)(nil),           // 197: spillway.v1.ListErasuresRequest
+	(*LiftSuppressionsRequest)(nil),       // 198: spillway.v1.LiftSuppressionsRequest
+	(*RecordScrubRequest)(nil),            // 199: spillway.v1.RecordScrubRequest
+	(*RotateSigningSecretRequest)(nil),    // 200: spillway.v1.RotateSigningSecretRequest
+	(*CreateTokenRequest)(nil),            // 201: spillway.v1.CreateTokenRequest
+	(*CreatePortalLinkRequest)(nil),       // 202: spillway.v1.CreatePortalLinkRequest
+	(*AddSourcesRequest)(nil),             // 203: spillway.v1.AddSourcesRequest
+	(*ListSourcesRequest)(nil),            // 204: spillway.v1.ListSourcesRequest
+	(*RemoveSourceRequest)(nil),           // 205: spillway.v1.RemoveSourceRequest
+	(*ListWriteKeysRequest)(nil),          // 206: spillway.v1.ListWriteKeysRequest
+	(*CreateWriteKeyRequest)(nil),         // 207: spillway.v1.CreateWriteKeyRequest
+	(*ImportWriteKeyRequest)(nil),         // 208: spillway.v1.ImportWriteKeyRequest
+	(*UpdateWriteKeyRequest)(nil),         // 209: spillway.v1.UpdateWriteKeyRequest
+	(*RevokeWriteKeyRequest)(nil),         // 210: spillway.v1.RevokeWriteKeyRequest
+	(*ListTokensRequest)(nil),             // 211: spillway.v1.ListTokensRequest
+	(*RevokeTokenRequest)(nil),            // 212: spillway.v1.RevokeTokenRequest
+	(*GetCallerRequest)(nil),              // 213: spillway.v1.GetCallerRequest
+	(*SetPlanResponse)(nil),               // 214: spillway.v1.SetPlanResponse
+	(*GetPlanResponse)(nil),               // 215: spillway.v1.GetPlanResponse
+	(*DeletePlanResponse)(nil),            // 216: spillway.v1.DeletePlanResponse
+	(*ListPlansResponse)(nil),             // 217: spillway.v1.ListPlansResponse
+	(*SearchTenantsResponse)(nil),         // 218: spillway.v1.SearchTenantsResponse
+	(*ListEventNamesResponse)(nil),        // 219: spillway.v1.ListEventNamesResponse
+	(*ListLiveEventsResponse)(nil),        // 220: spillway.v1.ListLiveEventsResponse
+	(*ListSettingWarningsResponse)(nil),   // 221: spillway.v1.ListSettingWarningsResponse
+	(*RecordAttemptsResponse)(nil),        // 222: spillway.v1.RecordAttemptsResponse
+	(*RecordSyncResponse)(nil),            // 223: spillway.v1.RecordSyncResponse
+	(*ListLastSyncsResponse)(nil),         // 224: spillway.v1.ListLastSyncsResponse
+	(*RecordTablesResponse)(nil),          // 225: spillway.v1.RecordTablesResponse
+	(*ListWarehouseTablesResponse)(nil),   // 226: spillway.v1.ListWarehouseTablesResponse
+	(*ForgetTablesResponse)(nil),          // 227: spillway.v1.ForgetTablesResponse
+	(*SwapLoginStateResponse)(nil),        // 228: spillway.v1.SwapLoginStateResponse
+	(*BeginLoginResponse)(nil),            // 229: spillway.v1.BeginLoginResponse
+	(*FinishLoginResponse)(nil),           // 230: spillway.v1.FinishLoginResponse
+	(*ExchangeLoginCodesResponse)(nil),    // 231: spillway.v1.ExchangeLoginCodesResponse
+	(*ListAttemptsResponse)(nil),          // 232: spillway.v1.ListAttemptsResponse
+	(*ListViolationsResponse)(nil),        // 233: spillway.v1.ListViolationsResponse
+	(*ListDeliveriesResponse)(nil),        // 234: spillway.v1.ListDeliveriesResponse
+	(*ListDeliveryCountsResponse)(nil),    // 235: spillway.v1.ListDeliveryCountsResponse
+	(*GetHistoryResponse)(nil),            // 236: spillway.v1.GetHistoryResponse
+	(*GetUsageResponse)(nil),              // 237: spillway.v1.GetUsageResponse
+	(*ReplayMessagesResponse)(nil),        // 238: spillway.v1.ReplayMessagesResponse
+	(*SendTestEventResponse)(nil),         // 239: spillway.v1.SendTestEventResponse
+	(*EraseResponse)(nil),                 // 240: spillway.v1.EraseResponse
+	(*GetErasuresResponse)(nil),           // 241: spillway.v1.GetErasuresResponse
+	(*ListErasuresResponse)(nil),          // 242: spillway.v1.ListErasuresResponse
+	(*LiftSuppressionsResponse)(nil),      // 243: spillway.v1.LiftSuppressionsResponse
+	(*RecordScrubResponse)(nil),           // 244: spillway.v1.RecordScrubResponse
+	(*RotateSigningSecretResponse)(nil),   // 245: spillway.v1.RotateSigningSecretResponse
+	(*CreateTokenResponse)(nil),           // 246: spillway.v1.CreateTokenResponse
+	(*CreatePortalLinkResponse)(nil),      // 247: spillway.v1.CreatePortalLinkResponse
+	(*AddSourcesResponse)(nil),            // 248: spillway.v1.AddSourcesResponse
+	(*ListSourcesResponse)(nil),           // 249: spillway.v1.ListSourcesResponse
+	(*RemoveSourceResponse)(nil),          // 250: spillway.v1.RemoveSourceResponse
+	(*ListWriteKeysResponse)(nil),         // 251: spillway.v1.ListWriteKeysResponse
+	(*CreateWriteKeyResponse)(nil),        // 252: spillway.v1.CreateWriteKeyResponse
+	(*ImportWriteKeyResponse)(nil),        // 253: spillway.v1.ImportWriteKeyResponse
+	(*UpdateWriteKeyResponse)(nil),        // 254: spillway.v1.UpdateWriteKeyResponse
+	(*RevokeWriteKeyResponse)(nil),        // 255: spillway.v1.RevokeWriteKeyResponse
+	(*ListTokensResponse)(nil),            // 256: spillway.v1.ListTokensResponse
+	(*RevokeTokenResponse)(nil),           // 257: spillway.v1.RevokeTokenResponse
+	(*GetCallerResponse)(nil),             // 258: spillway.v1.GetCallerResponse
 }
 var file_spillway_v1_admin_service_proto_depIdxs = []int32{
-	11,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
-	17,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
-	143, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
-	16,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
+	12,  // 0: spillway.v1.Destination.policy:type_name -> spillway.v1.DeliveryPolicy
+	18,  // 1: spillway.v1.Destination.http:type_name -> spillway.v1.HttpTarget
+	148, // 2: spillway.v1.DeliveryPolicy.lease_duration:type_name -> google.protobuf.Duration
+	17,  // 3: spillway.v1.DeliveryPolicy.backoff:type_name -> spillway.v1.Backoff
 	2,   // 4: spillway.v1.DeliveryPolicy.nack_policy:type_name -> spillway.v1.NackPolicy
-	143, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
+	148, // 5: spillway.v1.DeliveryPolicy.age_max:type_name -> google.protobuf.Duration
 	0,   // 6: spillway.v1.DeliveryPolicy.ordering:type_name -> spillway.v1.Ordering
-	143, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
+	148, // 7: spillway.v1.DeliveryPolicy.lease_duration_max:type_name -> google.protobuf.Duration
 	1,   // 8: spillway.v1.DeliveryPolicy.dead_letter_policy:type_name -> spillway.v1.DeadLetterPolicy
-	143, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
-	12,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
-	12,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
-	13,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
-	13,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
-	132, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
-	15,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
-	143, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
-	143, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
-	143, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
-	143, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
-	133, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
-	143, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
-	12,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
-	13,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
-	143, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
-	143, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
-	143, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
-	134, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
-	135, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
-	144, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
-	145, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
-	136, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
-	146, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
-	137, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
-	147, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
-	138, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
-	148, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
-	149, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
-	10,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
-	10,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
-	10,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
-	10,  // 41: spillway.v1.UpdateDestinationResponse.destination:type_name -> spillway.v1.Destination
-	20,  // 42: spillway.v1.UpdateDestinationsRequest.requests:type_name -> spillway.v1.UpdateDestinationRequest
-	21,  // 43: spillway.v1.UpdateDestinationsResponse.responses:type_name -> spillway.v1.UpdateDestinationResponse
-	24,  // 44: spillway.v1.UpdateDestinationsResponse.refused:type_name -> spillway.v1.RefusedDestination
-	10,  // 45: spillway.v1.GetDestinationResponse.destination:type_name -> spillway.v1.Destination
-	10,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
-	10,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
-	33,  // 48: spillway.v1.GetWatermarkResponse.watermarks:type_name -> spillway.v1.Watermark
-	150, // 49: spillway.v1.Watermark.watermark_time:type_name -> google.protobuf.Timestamp
-	150, // 50: spillway.v1.Watermark.last_loss_time:type_name -> google.protobuf.Timestamp
-	36,  // 51: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
-	150, // 52: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 53: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
-	37,  // 54: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
-	150, // 55: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
-	150, // 56: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
-	150, // 57: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
-	37,  // 58: spillway.v1.DestinationStats.hold:type_name -> spillway.v1.Failure
-	150, // 59: spillway.v1.DestinationStats.last_eviction_time:type_name -> google.protobuf.Timestamp
-	150, // 60: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
-	151, // 61: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
+	148, // 9: spillway.v1.DeliveryPolicy.ttl:type_name -> google.protobuf.Duration
+	13,  // 10: spillway.v1.DeliveryPolicy.limit:type_name -> spillway.v1.Limit
+	13,  // 11: spillway.v1.DeliveryPolicy.tenant_limit:type_name -> spillway.v1.Limit
+	14,  // 12: spillway.v1.DeliveryPolicy.retention:type_name -> spillway.v1.Retention
+	14,  // 13: spillway.v1.DeliveryPolicy.tenant_retention:type_name -> spillway.v1.Retention
+	137, // 14: spillway.v1.DeliveryPolicy.tenants:type_name -> spillway.v1.DeliveryPolicy.TenantsEntry
+	16,  // 15: spillway.v1.DeliveryPolicy.adaptive_limit:type_name -> spillway.v1.AdaptiveLimit
+	148, // 16: spillway.v1.DeliveryPolicy.dedup_window:type_name -> google.protobuf.Duration
+	148, // 17: spillway.v1.DeliveryPolicy.keep_delivered:type_name -> google.protobuf.Duration
+	148, // 18: spillway.v1.DeliveryPolicy.disable_after:type_name -> google.protobuf.Duration
+	148, // 19: spillway.v1.DeliveryPolicy.delivery_log_age:type_name -> google.protobuf.Duration
+	138, // 20: spillway.v1.DeliveryPolicy.needs:type_name -> spillway.v1.DeliveryPolicy.NeedsEntry
+	148, // 21: spillway.v1.Retention.age_max:type_name -> google.protobuf.Duration
+	13,  // 22: spillway.v1.TenantPolicy.limit:type_name -> spillway.v1.Limit
+	14,  // 23: spillway.v1.TenantPolicy.retention:type_name -> spillway.v1.Retention
+	148, // 24: spillway.v1.Backoff.base:type_name -> google.protobuf.Duration
+	148, // 25: spillway.v1.Backoff.cap:type_name -> google.protobuf.Duration
+	148, // 26: spillway.v1.HttpTarget.timeout:type_name -> google.protobuf.Duration
+	139, // 27: spillway.v1.HttpTarget.headers:type_name -> spillway.v1.HttpTarget.HeadersEntry
+	140, // 28: spillway.v1.HttpTarget.statuses:type_name -> spillway.v1.HttpTarget.StatusesEntry
+	149, // 29: spillway.v1.HttpTarget.oauth2:type_name -> spillway.v1.OAuth2
+	150, // 30: spillway.v1.HttpTarget.tls:type_name -> spillway.v1.Certificates
+	141, // 31: spillway.v1.HttpTarget.secrets:type_name -> spillway.v1.HttpTarget.SecretsEntry
+	151, // 32: spillway.v1.HttpTarget.batch:type_name -> spillway.v1.Batch
+	142, // 33: spillway.v1.HttpTarget.signing_secret_ends:type_name -> spillway.v1.HttpTarget.SigningSecretEndsEntry
+	152, // 34: spillway.v1.HttpTarget.mapping:type_name -> spillway.v1.HttpMapping
+	143, // 35: spillway.v1.HttpTarget.values:type_name -> spillway.v1.HttpTarget.ValuesEntry
+	153, // 36: spillway.v1.HttpTarget.aws:type_name -> spillway.v1.AwsLogin
+	154, // 37: spillway.v1.HttpTarget.signature:type_name -> spillway.v1.Signature
+	11,  // 38: spillway.v1.CreateDestinationRequest.destination:type_name -> spillway.v1.Destination
+	11,  // 39: spillway.v1.CreateDestinationResponse.destination:type_name -> spillway.v1.Destination
+	11,  // 40: spillway.v1.UpdateDestinationRequest.destination:type_name -> spillway.v1.Destination
+	11,  // 41: spillway.v1.UpdateDestinationResponse.destination:type_name -> spillway.v1.Destination
+	21,  // 42: spillway.v1.UpdateDestinationsRequest.requests:type_name -> spillway.v1.UpdateDestinationRequest
+	22,  // 43: spillway.v1.UpdateDestinationsResponse.responses:type_name -> spillway.v1.UpdateDestinationResponse
+	25,  // 44: spillway.v1.UpdateDestinationsResponse.refused:type_name -> spillway.v1.RefusedDestination
+	11,  // 45: spillway.v1.GetDestinationResponse.destination:type_name -> spillway.v1.Destination
+	11,  // 46: spillway.v1.GetDestinationResponse.others:type_name -> spillway.v1.Destination
+	11,  // 47: spillway.v1.ListDestinationsResponse.destinations:type_name -> spillway.v1.Destination
+	34,  // 48: spillway.v1.GetWatermarkResponse.watermarks:type_name -> spillway.v1.Watermark
+	155, // 49: spillway.v1.Watermark.watermark_time:type_name -> google.protobuf.Timestamp
+	155, // 50: spillway.v1.Watermark.last_loss_time:type_name -> google.protobuf.Timestamp
+	37,  // 51: spillway.v1.GetDestinationStatsResponse.stats:type_name -> spillway.v1.DestinationStats
+	155, // 52: spillway.v1.DestinationStats.oldest_enqueue_time:type_name -> google.protobuf.Timestamp
+	155, // 53: spillway.v1.DestinationStats.parked_until_time:type_name -> google.protobuf.Timestamp
+	38,  // 54: spillway.v1.DestinationStats.last_failure:type_name -> spillway.v1.Failure
+	155, // 55: spillway.v1.DestinationStats.stuck_since_time:type_name -> google.protobuf.Timestamp
+	155, // 56: spillway.v1.DestinationStats.enqueue_floor_time:type_name -> google.protobuf.Timestamp
+	155, // 57: spillway.v1.DestinationStats.last_overflow_time:type_name -> google.protobuf.Timestamp
+	38,  // 58: spillway.v1.DestinationStats.hold:type_name -> spillway.v1.Failure
+	155, // 59: spillway.v1.DestinationStats.last_eviction_time:type_name -> google.protobuf.Timestamp
+	155, // 60: spillway.v1.Failure.fail_time:type_name -> google.protobuf.Timestamp
+	156, // 61: spillway.v1.Failure.outcome:type_name -> spillway.v1.Outcome
 	4,   // 62: spillway.v1.ListDestinationStatsRequest.order:type_name -> spillway.v1.DestinationOrder
-	40,  // 63: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
-	41,  // 64: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
-	36,  // 65: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
-	44,  // 66: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
-	150, // 67: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 68: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
-	152, // 69: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
-	47,  // 70: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
-	44,  // 71: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
-	150, // 72: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
-	150, // 73: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
-	49,  // 74: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	49,  // 75: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
-	55,  // 76: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
-	150, // 77: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
-	58,  // 78: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
-	150, // 79: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
-	150, // 80: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
-	37,  // 81: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
-	143, // 82: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
-	65,  // 83: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
-	150, // 84: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 85: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
-	150, // 86: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
-	152, // 87: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
-	37,  // 88: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
+	41,  // 63: spillway.v1.ListDestinationStatsResponse.destinations:type_name -> spillway.v1.DestinationReport
+	42,  // 64: spillway.v1.ListDestinationStatsResponse.totals:type_name -> spillway.v1.DestinationTotals
+	37,  // 65: spillway.v1.DestinationReport.stats:type_name -> spillway.v1.DestinationStats
+	45,  // 66: spillway.v1.ListDeadLettersResponse.dead_letters:type_name -> spillway.v1.DeadLetter
+	155, // 67: spillway.v1.DeadLetter.enqueue_time:type_name -> google.protobuf.Timestamp
+	155, // 68: spillway.v1.DeadLetter.dead_time:type_name -> google.protobuf.Timestamp
+	157, // 69: spillway.v1.DeadLetter.message:type_name -> spillway.v1.Message
+	48,  // 70: spillway.v1.SummarizeDeadLettersResponse.groups:type_name -> spillway.v1.DeadLetterGroup
+	45,  // 71: spillway.v1.SummarizeDeadLettersResponse.newest:type_name -> spillway.v1.DeadLetter
+	155, // 72: spillway.v1.DeadLetterGroup.first_time:type_name -> google.protobuf.Timestamp
+	155, // 73: spillway.v1.DeadLetterGroup.last_time:type_name -> google.protobuf.Timestamp
+	50,  // 74: spillway.v1.PurgeDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	50,  // 75: spillway.v1.RedriveDeadLettersRequest.only:type_name -> spillway.v1.DeadLetterId
+	56,  // 76: spillway.v1.ListQueuesResponse.queues:type_name -> spillway.v1.WaitingQueue
+	155, // 77: spillway.v1.WaitingQueue.enqueue_time:type_name -> google.protobuf.Timestamp
+	59,  // 78: spillway.v1.ListStuckQueuesResponse.queues:type_name -> spillway.v1.StuckQueue
+	155, // 79: spillway.v1.StuckQueue.since_time:type_name -> google.protobuf.Timestamp
+	155, // 80: spillway.v1.StuckQueue.retry_time:type_name -> google.protobuf.Timestamp
+	38,  // 81: spillway.v1.StuckQueue.last_failure:type_name -> spillway.v1.Failure
+	148, // 82: spillway.v1.DeadLetterStuckQueuesRequest.stuck_min:type_name -> google.protobuf.Duration
+	66,  // 83: spillway.v1.PeekMessagesResponse.messages:type_name -> spillway.v1.PeekedMessage
+	155, // 84: spillway.v1.PeekedMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	155, // 85: spillway.v1.PeekedMessage.deliver_time:type_name -> google.protobuf.Timestamp
+	155, // 86: spillway.v1.PeekedMessage.expire_time:type_name -> google.protobuf.Timestamp
+	157, // 87: spillway.v1.PeekedMessage.message:type_name -> spillway.v1.Message
+	38,  // 88: spillway.v1.PeekedMessage.last_failure:type_name -> spillway.v1.Failure
 	5,   // 89: spillway.v1.FindMessageResponse.fate:type_name -> spillway.v1.MessageFate
-	150, // 90: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
-	90,  // 91: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
-	150, // 92: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
-	150, // 93: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
-	75,  // 94: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
-	150, // 95: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
-	71,  // 96: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
-	70,  // 97: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
-	153, // 98: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
-	154, // 99: spillway.v1.MissedTarget.warehouse_progress:type_name -> spillway.v1.WarehouseProgress
+	155, // 90: spillway.v1.FindMessageResponse.enqueue_time:type_name -> google.protobuf.Timestamp
+	91,  // 91: spillway.v1.FindMessageResponse.explanation:type_name -> spillway.v1.ExplainResponse
+	155, // 92: spillway.v1.FindMessageResponse.lease_end_time:type_name -> google.protobuf.Timestamp
+	155, // 93: spillway.v1.FindMessageResponse.dead_time:type_name -> google.protobuf.Timestamp
+	76,  // 94: spillway.v1.FindMessageResponse.ways_out:type_name -> spillway.v1.WayOut
+	155, // 95: spillway.v1.FindMessageResponse.deliver_time:type_name -> google.protobuf.Timestamp
+	72,  // 96: spillway.v1.SearchMessagesResponse.messages:type_name -> spillway.v1.FoundMessage
+	71,  // 97: spillway.v1.SearchMessagesResponse.missed:type_name -> spillway.v1.MissedTarget
+	158, // 98: spillway.v1.MissedTarget.reason:type_name -> spillway.v1.DropReason
+	159, // 99: spillway.v1.MissedTarget.warehouse_progress:type_name -> spillway.v1.WarehouseProgress
 	5,   // 100: spillway.v1.FoundMessage.fate:type_name -> spillway.v1.MessageFate
-	90,  // 101: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
-	150, // 102: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
-	150, // 103: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
-	152, // 104: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
-	155, // 105: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
-	156, // 106: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
-	71,  // 107: spillway.v1.SearchUserResponse.messages:type_name -> spillway.v1.FoundMessage
-	74,  // 108: spillway.v1.SearchUserResponse.warehouses:type_name -> spillway.v1.LoadedWarehouse
-	150, // 109: spillway.v1.LoadedWarehouse.loaded_until_time:type_name -> google.protobuf.Timestamp
+	91,  // 101: spillway.v1.FoundMessage.explanation:type_name -> spillway.v1.ExplainResponse
+	155, // 102: spillway.v1.FoundMessage.enqueue_time:type_name -> google.protobuf.Timestamp
+	155, // 103: spillway.v1.FoundMessage.dead_time:type_name -> google.protobuf.Timestamp
+	157, // 104: spillway.v1.FoundMessage.message:type_name -> spillway.v1.Message
+	160, // 105: spillway.v1.FoundMessage.attempts:type_name -> spillway.v1.Attempt
+	161, // 106: spillway.v1.FoundMessage.delivery:type_name -> spillway.v1.Delivery
+	72,  // 107: spillway.v1.SearchUserResponse.messages:type_name -> spillway.v1.FoundMessage
+	75,  // 108: spillway.v1.SearchUserResponse.warehouses:type_name -> spillway.v1.LoadedWarehouse
+	155, // 109: spillway.v1.LoadedWarehouse.loaded_until_time:type_name -> google.protobuf.Timestamp
 	6,   // 110: spillway.v1.WayOut.kind:type_name -> spillway.v1.WayOutKind
-	143, // 111: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
-	88,  // 112: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
+	148, // 111: spillway.v1.ParkDeliveryRequest.duration:type_name -> google.protobuf.Duration
+	89,  // 112: spillway.v1.ListGatesResponse.gates:type_name -> spillway.v1.Gate
 	7,   // 113: spillway.v1.Gate.cause:type_name -> spillway.v1.GateCause
-	150, // 114: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
-	37,  // 115: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
+	155, // 114: spillway.v1.Gate.until_time:type_name -> google.protobuf.Timestamp
+	38,  // 115: spillway.v1.Gate.last_failure:type_name -> spillway.v1.Failure
 	8,   // 116: spillway.v1.ExplainResponse.cause:type_name -> spillway.v1.StallCause
-	150, // 117: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
-	150, // 118: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
-	37,  // 119: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
-	157, // 120: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
-	37,  // 121: spillway.v1.ExplainResponse.hold:type_name -> spillway.v1.Failure
-	93,  // 122: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
-	90,  // 123: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
-	155, // 124: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
-	158, // 125: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
-	159, // 126: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
-	160, // 127: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
-	96,  // 128: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
-	161, // 129: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
-	14,  // 130: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
-	139, // 131: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
-	150, // 132: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
-	161, // 133: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
-	97,  // 134: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	100, // 135: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
-	140, // 136: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
-	104, // 137: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	97,  // 138: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
-	104, // 139: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
-	141, // 140: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
-	105, // 141: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
-	162, // 142: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
-	108, // 143: spillway.v1.DeleteTenantsResponse.backlogs:type_name -> spillway.v1.ExposedBacklog
-	97,  // 144: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
-	97,  // 145: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
-	114, // 146: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
-	143, // 147: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
-	9,   // 148: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
-	113, // 149: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
-	113, // 150: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
-	113, // 151: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
-	113, // 152: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
-	10,  // 153: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
-	113, // 154: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
-	142, // 155: spillway.v1.ValidateDefinitionsRequest.remove:type_name -> spillway.v1.ValidateDefinitionsRequest.RemoveEntry
-	122, // 156: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
-	17,  // 157: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
-	143, // 158: spillway.v1.DefinitionVerdict.dedup_window:type_name -> google.protobuf.Duration
-	113, // 159: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
-	113, // 160: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
-	131, // 161: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
-	14,  // 162: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
-	163, // 163: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
-	3,   // 164: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
-	98,  // 165: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
-	120, // 166: spillway.v1.ValidateDefinitionsRequest.RemoveEntry.value:type_name -> spillway.v1.RemovedPaths
-	18,  // 167: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
-	20,  // 168: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
-	22,  // 169: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
-	25,  // 170: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
-	27,  // 171: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
-	29,  // 172: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
-	34,  // 173: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
-	31,  // 174: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
-	164, // 175: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
-	165, // 176: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
-	166, // 177: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
-	167, // 178: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
-	38,  // 179: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
-	42,  // 180: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
-	45,  // 181: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
-	48,  // 182: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
-	51,  // 183: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
-	53,  // 184: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
-	56,  // 185: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
-	59,  // 186: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
-	61,  // 187: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
-	63,  // 188: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
-	66,  // 189: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
-	68,  // 190: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
-	72,  // 191: spillway.v1.AdminService.SearchUser:input_type -> spillway.v1.SearchUserRequest
-	76,  // 192: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
-	78,  // 193: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
-	80,  // 194: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
-	82,  // 195: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
-	84,  // 196: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
-	86,  // 197: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
-	89,  // 198: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
-	94,  // 199: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
-	91,  // 200: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
-	168, // 201: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
-	169, // 202: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
-	170, // 203: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
-	171, // 204: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
-	99,  // 205: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
-	102, // 206: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
-	106, // 207: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
-	109, // 208: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
-	111, // 209: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
-	172, // 210: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
-	173, // 211: spillway.v1.AdminService.RecordSync:input_type -> spillway.v1.RecordSyncRequest
-	174, // 212: spillway.v1.AdminService.ListLastSyncs:input_type -> spillway.v1.ListLastSyncsRequest
-	175, // 213: spillway.v1.AdminService.RecordTables:input_type -> spillway.v1.RecordTablesRequest
-	176, // 214: spillway.v1.AdminService.ListWarehouseTables:input_type -> spillway.v1.ListWarehouseTablesRequest
-	177, // 215: spillway.v1.AdminService.ForgetTables:input_type -> spillway.v1.ForgetTablesRequest
-	178, // 216: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
-	179, // 217: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
-	180, // 218: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
-	181, // 219: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
-	182, // 220: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
-	183, // 221: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
-	184, // 222: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
-	185, // 223: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
-	186, // 224: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
-	187, // 225: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
-	188, // 226: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
-	189, // 227: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
-	190, // 228: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
-	191, // 229: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
-	192, // 230: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
-	193, // 231: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
-	194, // 232: spillway.v1.AdminService.RecordScrub:input_type -> spillway.v1.RecordScrubRequest
-	115, // 233: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
-	117, // 234: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
-	123, // 235: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
-	125, // 236: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
-	127, // 237: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
-	129, // 238: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
-	119, // 239: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
-	195, // 240: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
-	196, // 241: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
-	197, // 242: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
-	198, // 243: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
-	199, // 244: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
-	200, // 245: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
-	201, // 246: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
-	202, // 247: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
-	203, // 248: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
-	204, // 249: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
-	205, // 250: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
-	206, // 251: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
-	207, // 252: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
-	208, // 253: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
-	19,  // 254: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
-	21,  // 255: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
-	23,  // 256: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
-	26,  // 257: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
-	28,  // 258: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
-	30,  // 259: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
-	35,  // 260: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
-	32,  // 261: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
-	209, // 262: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
-	210, // 263: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
-	211, // 264: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
-	212, // 265: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
-	39,  // 266: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
-	43,  // 267: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
-	46,  // 268: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
-	50,  // 269: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
-	52,  // 270: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
-	54,  // 271: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
-	57,  // 272: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
-	60,  // 273: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
-	62,  // 274: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
-	64,  // 275: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
-	67,  // 276: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
-	69,  // 277: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
-	73,  // 278: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
-	77,  // 279: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
-	79,  // 280: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
-	81,  // 281: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
-	83,  // 282: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
-	85,  // 283: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
-	87,  // 284: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
-	90,  // 285: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
-	95,  // 286: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
-	92,  // 287: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
-	213, // 288: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
-	214, // 289: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
-	215, // 290: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
-	216, // 291: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
-	101, // 292: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
-	103, // 293: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
-	107, // 294: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
-	110, // 295: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
-	112, // 296: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
-	217, // 297: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
-	218, // 298: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
-	219, // 299: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
-	220, // 300: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
-	221, // 301: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
-	222, // 302: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
-	223, // 303: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
-	224, // 304: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
-	225, // 305: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
-	226, // 306: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
-	227, // 307: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
-	228, // 308: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
-	229, // 309: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
-	230, // 310: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
-	231, // 311: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
-	232, // 312: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
-	233, // 313: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
-	234, // 314: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
-	235, // 315: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
-	236, // 316: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
-	237, // 317: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
-	238, // 318: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
-	239, // 319: spillway.v1.AdminService.RecordScrub:output_type -> spillway.v1.RecordScrubResponse
-	116, // 320: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
-	118, // 321: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
-	124, // 322: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
-	126, // 323: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
-	128, // 324: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
-	130, // 325: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
-	121, // 326: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
-	240, // 327: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
-	241, // 328: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
-	242, // 329: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
-	243, // 330: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
-	244, // 331: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
-	245, // 332: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
-	246, // 333: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
-	247, // 334: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
-	248, // 335: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
-	249, // 336: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
-	250, // 337: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
-	251, // 338: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
-	252, // 339: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
-	253, // 340: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
-	254, // [254:341] is the sub-list for method output_type
-	167, // [167:254] is the sub-list for method input_type
-	167, // [167:167] is the sub-list for extension type_name
-	167, // [167:167] is the sub-list for extension extendee
-	0,   // [0:167] is the sub-list for field type_name
+	155, // 117: spillway.v1.ExplainResponse.until_time:type_name -> google.protobuf.Timestamp
+	155, // 118: spillway.v1.ExplainResponse.drain_time:type_name -> google.protobuf.Timestamp
+	38,  // 119: spillway.v1.ExplainResponse.last_failure:type_name -> spillway.v1.Failure
+	162, // 120: spillway.v1.ExplainResponse.problems:type_name -> spillway.v1.Problem
+	38,  // 121: spillway.v1.ExplainResponse.hold:type_name -> spillway.v1.Failure
+	94,  // 122: spillway.v1.DescribeTenantResponse.destinations:type_name -> spillway.v1.TenantDestination
+	91,  // 123: spillway.v1.TenantDestination.explanation:type_name -> spillway.v1.ExplainResponse
+	160, // 124: spillway.v1.TenantDestination.last_attempt:type_name -> spillway.v1.Attempt
+	163, // 125: spillway.v1.TenantDestination.setup:type_name -> spillway.v1.Setup
+	164, // 126: spillway.v1.TenantDestination.login:type_name -> spillway.v1.LoginStatus
+	165, // 127: spillway.v1.TenantDestination.grant:type_name -> spillway.v1.LoginGrant
+	97,  // 128: spillway.v1.ListTopTenantsResponse.tenants:type_name -> spillway.v1.TenantStats
+	166, // 129: spillway.v1.Tenant.http:type_name -> spillway.v1.Endpoint
+	15,  // 130: spillway.v1.Tenant.policy:type_name -> spillway.v1.TenantPolicy
+	144, // 131: spillway.v1.Tenant.subscriptions:type_name -> spillway.v1.Tenant.SubscriptionsEntry
+	155, // 132: spillway.v1.Tenant.disabled_time:type_name -> google.protobuf.Timestamp
+	166, // 133: spillway.v1.Subscription.http:type_name -> spillway.v1.Endpoint
+	98,  // 134: spillway.v1.PatchTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	101, // 135: spillway.v1.PatchTenantsRequest.places:type_name -> spillway.v1.TenantPlace
+	145, // 136: spillway.v1.TenantPlace.refused:type_name -> spillway.v1.TenantPlace.RefusedEntry
+	9,   // 137: spillway.v1.TenantPlace.step:type_name -> spillway.v1.EndpointStep
+	99,  // 138: spillway.v1.CreateEndpointRequest.subscription:type_name -> spillway.v1.Subscription
+	109, // 139: spillway.v1.CreateEndpointResponse.change:type_name -> spillway.v1.TenantChange
+	109, // 140: spillway.v1.PatchTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	98,  // 141: spillway.v1.UpdateTenantsRequest.tenants:type_name -> spillway.v1.Tenant
+	109, // 142: spillway.v1.UpdateTenantsResponse.changes:type_name -> spillway.v1.TenantChange
+	146, // 143: spillway.v1.TenantChange.signing_secrets:type_name -> spillway.v1.TenantChange.SigningSecretsEntry
+	110, // 144: spillway.v1.TenantChange.backlog:type_name -> spillway.v1.BacklogChange
+	167, // 145: spillway.v1.TenantChange.setting_warnings:type_name -> spillway.v1.SettingWarning
+	113, // 146: spillway.v1.DeleteTenantsResponse.backlogs:type_name -> spillway.v1.ExposedBacklog
+	98,  // 147: spillway.v1.GetTenantResponse.tenant:type_name -> spillway.v1.Tenant
+	98,  // 148: spillway.v1.ListTenantsResponse.tenants:type_name -> spillway.v1.Tenant
+	119, // 149: spillway.v1.Route.targets:type_name -> spillway.v1.RouteTarget
+	148, // 150: spillway.v1.Route.dedup_window:type_name -> google.protobuf.Duration
+	10,  // 151: spillway.v1.RouteTarget.over_budget:type_name -> spillway.v1.OverBudget
+	118, // 152: spillway.v1.CreateRouteRequest.route:type_name -> spillway.v1.Route
+	118, // 153: spillway.v1.CreateRouteResponse.route:type_name -> spillway.v1.Route
+	118, // 154: spillway.v1.UpdateRouteRequest.route:type_name -> spillway.v1.Route
+	118, // 155: spillway.v1.UpdateRouteResponse.route:type_name -> spillway.v1.Route
+	11,  // 156: spillway.v1.ValidateDefinitionsRequest.destinations:type_name -> spillway.v1.Destination
+	118, // 157: spillway.v1.ValidateDefinitionsRequest.routes:type_name -> spillway.v1.Route
+	147, // 158: spillway.v1.ValidateDefinitionsRequest.remove:type_name -> spillway.v1.ValidateDefinitionsRequest.RemoveEntry
+	127, // 159: spillway.v1.ValidateDefinitionsResponse.verdicts:type_name -> spillway.v1.DefinitionVerdict
+	18,  // 160: spillway.v1.DefinitionVerdict.http:type_name -> spillway.v1.HttpTarget
+	148, // 161: spillway.v1.DefinitionVerdict.dedup_window:type_name -> google.protobuf.Duration
+	118, // 162: spillway.v1.GetRouteResponse.route:type_name -> spillway.v1.Route
+	118, // 163: spillway.v1.ListRoutesResponse.routes:type_name -> spillway.v1.Route
+	136, // 164: spillway.v1.ColocateRouteResponse.colocations:type_name -> spillway.v1.Colocation
+	15,  // 165: spillway.v1.DeliveryPolicy.TenantsEntry.value:type_name -> spillway.v1.TenantPolicy
+	168, // 166: spillway.v1.DeliveryPolicy.NeedsEntry.value:type_name -> spillway.v1.Need
+	3,   // 167: spillway.v1.HttpTarget.StatusesEntry.value:type_name -> spillway.v1.StatusOutcome
+	99,  // 168: spillway.v1.Tenant.SubscriptionsEntry.value:type_name -> spillway.v1.Subscription
+	125, // 169: spillway.v1.ValidateDefinitionsRequest.RemoveEntry.value:type_name -> spillway.v1.RemovedPaths
+	19,  // 170: spillway.v1.AdminService.CreateDestination:input_type -> spillway.v1.CreateDestinationRequest
+	21,  // 171: spillway.v1.AdminService.UpdateDestination:input_type -> spillway.v1.UpdateDestinationRequest
+	23,  // 172: spillway.v1.AdminService.UpdateDestinations:input_type -> spillway.v1.UpdateDestinationsRequest
+	26,  // 173: spillway.v1.AdminService.DeleteDestination:input_type -> spillway.v1.DeleteDestinationRequest
+	28,  // 174: spillway.v1.AdminService.GetDestination:input_type -> spillway.v1.GetDestinationRequest
+	30,  // 175: spillway.v1.AdminService.ListDestinations:input_type -> spillway.v1.ListDestinationsRequest
+	35,  // 176: spillway.v1.AdminService.GetDestinationStats:input_type -> spillway.v1.GetDestinationStatsRequest
+	32,  // 177: spillway.v1.AdminService.GetWatermark:input_type -> spillway.v1.GetWatermarkRequest
+	169, // 178: spillway.v1.AdminService.SetPlan:input_type -> spillway.v1.SetPlanRequest
+	170, // 179: spillway.v1.AdminService.GetPlan:input_type -> spillway.v1.GetPlanRequest
+	171, // 180: spillway.v1.AdminService.DeletePlan:input_type -> spillway.v1.DeletePlanRequest
+	172, // 181: spillway.v1.AdminService.ListPlans:input_type -> spillway.v1.ListPlansRequest
+	39,  // 182: spillway.v1.AdminService.ListDestinationStats:input_type -> spillway.v1.ListDestinationStatsRequest
+	43,  // 183: spillway.v1.AdminService.ListDeadLetters:input_type -> spillway.v1.ListDeadLettersRequest
+	46,  // 184: spillway.v1.AdminService.SummarizeDeadLetters:input_type -> spillway.v1.SummarizeDeadLettersRequest
+	49,  // 185: spillway.v1.AdminService.PurgeDeadLetters:input_type -> spillway.v1.PurgeDeadLettersRequest
+	52,  // 186: spillway.v1.AdminService.RedriveDeadLetters:input_type -> spillway.v1.RedriveDeadLettersRequest
+	54,  // 187: spillway.v1.AdminService.ListQueues:input_type -> spillway.v1.ListQueuesRequest
+	57,  // 188: spillway.v1.AdminService.ListStuckQueues:input_type -> spillway.v1.ListStuckQueuesRequest
+	60,  // 189: spillway.v1.AdminService.RetryStuckQueues:input_type -> spillway.v1.RetryStuckQueuesRequest
+	62,  // 190: spillway.v1.AdminService.DeadLetterStuckQueues:input_type -> spillway.v1.DeadLetterStuckQueuesRequest
+	64,  // 191: spillway.v1.AdminService.PeekMessages:input_type -> spillway.v1.PeekMessagesRequest
+	67,  // 192: spillway.v1.AdminService.FindMessage:input_type -> spillway.v1.FindMessageRequest
+	69,  // 193: spillway.v1.AdminService.SearchMessages:input_type -> spillway.v1.SearchMessagesRequest
+	73,  // 194: spillway.v1.AdminService.SearchUser:input_type -> spillway.v1.SearchUserRequest
+	77,  // 195: spillway.v1.AdminService.PurgeMessages:input_type -> spillway.v1.PurgeMessagesRequest
+	79,  // 196: spillway.v1.AdminService.PauseDelivery:input_type -> spillway.v1.PauseDeliveryRequest
+	81,  // 197: spillway.v1.AdminService.ResumeDelivery:input_type -> spillway.v1.ResumeDeliveryRequest
+	83,  // 198: spillway.v1.AdminService.ParkDelivery:input_type -> spillway.v1.ParkDeliveryRequest
+	85,  // 199: spillway.v1.AdminService.UnparkDelivery:input_type -> spillway.v1.UnparkDeliveryRequest
+	87,  // 200: spillway.v1.AdminService.ListGates:input_type -> spillway.v1.ListGatesRequest
+	90,  // 201: spillway.v1.AdminService.Explain:input_type -> spillway.v1.ExplainRequest
+	95,  // 202: spillway.v1.AdminService.ListTopTenants:input_type -> spillway.v1.ListTopTenantsRequest
+	92,  // 203: spillway.v1.AdminService.DescribeTenant:input_type -> spillway.v1.DescribeTenantRequest
+	173, // 204: spillway.v1.AdminService.SearchTenants:input_type -> spillway.v1.SearchTenantsRequest
+	174, // 205: spillway.v1.AdminService.ListEventNames:input_type -> spillway.v1.ListEventNamesRequest
+	175, // 206: spillway.v1.AdminService.ListLiveEvents:input_type -> spillway.v1.ListLiveEventsRequest
+	176, // 207: spillway.v1.AdminService.ListSettingWarnings:input_type -> spillway.v1.ListSettingWarningsRequest
+	100, // 208: spillway.v1.AdminService.PatchTenants:input_type -> spillway.v1.PatchTenantsRequest
+	107, // 209: spillway.v1.AdminService.UpdateTenants:input_type -> spillway.v1.UpdateTenantsRequest
+	102, // 210: spillway.v1.AdminService.CreateEndpoint:input_type -> spillway.v1.CreateEndpointRequest
+	104, // 211: spillway.v1.AdminService.DeleteEndpoint:input_type -> spillway.v1.DeleteEndpointRequest
+	111, // 212: spillway.v1.AdminService.DeleteTenants:input_type -> spillway.v1.DeleteTenantsRequest
+	114, // 213: spillway.v1.AdminService.GetTenant:input_type -> spillway.v1.GetTenantRequest
+	116, // 214: spillway.v1.AdminService.ListTenants:input_type -> spillway.v1.ListTenantsRequest
+	177, // 215: spillway.v1.AdminService.RecordAttempts:input_type -> spillway.v1.RecordAttemptsRequest
+	178, // 216: spillway.v1.AdminService.RecordSync:input_type -> spillway.v1.RecordSyncRequest
+	179, // 217: spillway.v1.AdminService.ListLastSyncs:input_type -> spillway.v1.ListLastSyncsRequest
+	180, // 218: spillway.v1.AdminService.RecordTables:input_type -> spillway.v1.RecordTablesRequest
+	181, // 219: spillway.v1.AdminService.ListWarehouseTables:input_type -> spillway.v1.ListWarehouseTablesRequest
+	182, // 220: spillway.v1.AdminService.ForgetTables:input_type -> spillway.v1.ForgetTablesRequest
+	183, // 221: spillway.v1.AdminService.SwapLoginState:input_type -> spillway.v1.SwapLoginStateRequest
+	184, // 222: spillway.v1.AdminService.BeginLogin:input_type -> spillway.v1.BeginLoginRequest
+	185, // 223: spillway.v1.AdminService.FinishLogin:input_type -> spillway.v1.FinishLoginRequest
+	186, // 224: spillway.v1.AdminService.ExchangeLoginCodes:input_type -> spillway.v1.ExchangeLoginCodesRequest
+	187, // 225: spillway.v1.AdminService.ListAttempts:input_type -> spillway.v1.ListAttemptsRequest
+	188, // 226: spillway.v1.AdminService.ListViolations:input_type -> spillway.v1.ListViolationsRequest
+	189, // 227: spillway.v1.AdminService.ListDeliveries:input_type -> spillway.v1.ListDeliveriesRequest
+	190, // 228: spillway.v1.AdminService.ListDeliveryCounts:input_type -> spillway.v1.ListDeliveryCountsRequest
+	191, // 229: spillway.v1.AdminService.GetHistory:input_type -> spillway.v1.GetHistoryRequest
+	192, // 230: spillway.v1.AdminService.GetUsage:input_type -> spillway.v1.GetUsageRequest
+	193, // 231: spillway.v1.AdminService.ReplayMessages:input_type -> spillway.v1.ReplayMessagesRequest
+	194, // 232: spillway.v1.AdminService.SendTestEvent:input_type -> spillway.v1.SendTestEventRequest
+	195, // 233: spillway.v1.AdminService.Erase:input_type -> spillway.v1.EraseRequest
+	196, // 234: spillway.v1.AdminService.GetErasures:input_type -> spillway.v1.GetErasuresRequest
+	197, // 235: spillway.v1.AdminService.ListErasures:input_type -> spillway.v1.ListErasuresRequest
+	198, // 236: spillway.v1.AdminService.LiftSuppressions:input_type -> spillway.v1.LiftSuppressionsRequest
+	199, // 237: spillway.v1.AdminService.RecordScrub:input_type -> spillway.v1.RecordScrubRequest
+	120, // 238: spillway.v1.AdminService.CreateRoute:input_type -> spillway.v1.CreateRouteRequest
+	122, // 239: spillway.v1.AdminService.UpdateRoute:input_type -> spillway.v1.UpdateRouteRequest
+	128, // 240: spillway.v1.AdminService.GetRoute:input_type -> spillway.v1.GetRouteRequest
+	130, // 241: spillway.v1.AdminService.ListRoutes:input_type -> spillway.v1.ListRoutesRequest
+	132, // 242: spillway.v1.AdminService.DeleteRoute:input_type -> spillway.v1.DeleteRouteRequest
+	134, // 243: spillway.v1.AdminService.ColocateRoute:input_type -> spillway.v1.ColocateRouteRequest
+	124, // 244: spillway.v1.AdminService.ValidateDefinitions:input_type -> spillway.v1.ValidateDefinitionsRequest
+	200, // 245: spillway.v1.AdminService.RotateSigningSecret:input_type -> spillway.v1.RotateSigningSecretRequest
+	201, // 246: spillway.v1.AdminService.CreateToken:input_type -> spillway.v1.CreateTokenRequest
+	202, // 247: spillway.v1.AdminService.CreatePortalLink:input_type -> spillway.v1.CreatePortalLinkRequest
+	203, // 248: spillway.v1.AdminService.AddSources:input_type -> spillway.v1.AddSourcesRequest
+	204, // 249: spillway.v1.AdminService.ListSources:input_type -> spillway.v1.ListSourcesRequest
+	205, // 250: spillway.v1.AdminService.RemoveSource:input_type -> spillway.v1.RemoveSourceRequest
+	206, // 251: spillway.v1.AdminService.ListWriteKeys:input_type -> spillway.v1.ListWriteKeysRequest
+	207, // 252: spillway.v1.AdminService.CreateWriteKey:input_type -> spillway.v1.CreateWriteKeyRequest
+	208, // 253: spillway.v1.AdminService.ImportWriteKey:input_type -> spillway.v1.ImportWriteKeyRequest
+	209, // 254: spillway.v1.AdminService.UpdateWriteKey:input_type -> spillway.v1.UpdateWriteKeyRequest
+	210, // 255: spillway.v1.AdminService.RevokeWriteKey:input_type -> spillway.v1.RevokeWriteKeyRequest
+	211, // 256: spillway.v1.AdminService.ListTokens:input_type -> spillway.v1.ListTokensRequest
+	212, // 257: spillway.v1.AdminService.RevokeToken:input_type -> spillway.v1.RevokeTokenRequest
+	213, // 258: spillway.v1.AdminService.GetCaller:input_type -> spillway.v1.GetCallerRequest
+	20,  // 259: spillway.v1.AdminService.CreateDestination:output_type -> spillway.v1.CreateDestinationResponse
+	22,  // 260: spillway.v1.AdminService.UpdateDestination:output_type -> spillway.v1.UpdateDestinationResponse
+	24,  // 261: spillway.v1.AdminService.UpdateDestinations:output_type -> spillway.v1.UpdateDestinationsResponse
+	27,  // 262: spillway.v1.AdminService.DeleteDestination:output_type -> spillway.v1.DeleteDestinationResponse
+	29,  // 263: spillway.v1.AdminService.GetDestination:output_type -> spillway.v1.GetDestinationResponse
+	31,  // 264: spillway.v1.AdminService.ListDestinations:output_type -> spillway.v1.ListDestinationsResponse
+	36,  // 265: spillway.v1.AdminService.GetDestinationStats:output_type -> spillway.v1.GetDestinationStatsResponse
+	33,  // 266: spillway.v1.AdminService.GetWatermark:output_type -> spillway.v1.GetWatermarkResponse
+	214, // 267: spillway.v1.AdminService.SetPlan:output_type -> spillway.v1.SetPlanResponse
+	215, // 268: spillway.v1.AdminService.GetPlan:output_type -> spillway.v1.GetPlanResponse
+	216, // 269: spillway.v1.AdminService.DeletePlan:output_type -> spillway.v1.DeletePlanResponse
+	217, // 270: spillway.v1.AdminService.ListPlans:output_type -> spillway.v1.ListPlansResponse
+	40,  // 271: spillway.v1.AdminService.ListDestinationStats:output_type -> spillway.v1.ListDestinationStatsResponse
+	44,  // 272: spillway.v1.AdminService.ListDeadLetters:output_type -> spillway.v1.ListDeadLettersResponse
+	47,  // 273: spillway.v1.AdminService.SummarizeDeadLetters:output_type -> spillway.v1.SummarizeDeadLettersResponse
+	51,  // 274: spillway.v1.AdminService.PurgeDeadLetters:output_type -> spillway.v1.PurgeDeadLettersResponse
+	53,  // 275: spillway.v1.AdminService.RedriveDeadLetters:output_type -> spillway.v1.RedriveDeadLettersResponse
+	55,  // 276: spillway.v1.AdminService.ListQueues:output_type -> spillway.v1.ListQueuesResponse
+	58,  // 277: spillway.v1.AdminService.ListStuckQueues:output_type -> spillway.v1.ListStuckQueuesResponse
+	61,  // 278: spillway.v1.AdminService.RetryStuckQueues:output_type -> spillway.v1.RetryStuckQueuesResponse
+	63,  // 279: spillway.v1.AdminService.DeadLetterStuckQueues:output_type -> spillway.v1.DeadLetterStuckQueuesResponse
+	65,  // 280: spillway.v1.AdminService.PeekMessages:output_type -> spillway.v1.PeekMessagesResponse
+	68,  // 281: spillway.v1.AdminService.FindMessage:output_type -> spillway.v1.FindMessageResponse
+	70,  // 282: spillway.v1.AdminService.SearchMessages:output_type -> spillway.v1.SearchMessagesResponse
+	74,  // 283: spillway.v1.AdminService.SearchUser:output_type -> spillway.v1.SearchUserResponse
+	78,  // 284: spillway.v1.AdminService.PurgeMessages:output_type -> spillway.v1.PurgeMessagesResponse
+	80,  // 285: spillway.v1.AdminService.PauseDelivery:output_type -> spillway.v1.PauseDeliveryResponse
+	82,  // 286: spillway.v1.AdminService.ResumeDelivery:output_type -> spillway.v1.ResumeDeliveryResponse
+	84,  // 287: spillway.v1.AdminService.ParkDelivery:output_type -> spillway.v1.ParkDeliveryResponse
+	86,  // 288: spillway.v1.AdminService.UnparkDelivery:output_type -> spillway.v1.UnparkDeliveryResponse
+	88,  // 289: spillway.v1.AdminService.ListGates:output_type -> spillway.v1.ListGatesResponse
+	91,  // 290: spillway.v1.AdminService.Explain:output_type -> spillway.v1.ExplainResponse
+	96,  // 291: spillway.v1.AdminService.ListTopTenants:output_type -> spillway.v1.ListTopTenantsResponse
+	93,  // 292: spillway.v1.AdminService.DescribeTenant:output_type -> spillway.v1.DescribeTenantResponse
+	218, // 293: spillway.v1.AdminService.SearchTenants:output_type -> spillway.v1.SearchTenantsResponse
+	219, // 294: spillway.v1.AdminService.ListEventNames:output_type -> spillway.v1.ListEventNamesResponse
+	220, // 295: spillway.v1.AdminService.ListLiveEvents:output_type -> spillway.v1.ListLiveEventsResponse
+	221, // 296: spillway.v1.AdminService.ListSettingWarnings:output_type -> spillway.v1.ListSettingWarningsResponse
+	106, // 297: spillway.v1.AdminService.PatchTenants:output_type -> spillway.v1.PatchTenantsResponse
+	108, // 298: spillway.v1.AdminService.UpdateTenants:output_type -> spillway.v1.UpdateTenantsResponse
+	103, // 299: spillway.v1.AdminService.CreateEndpoint:output_type -> spillway.v1.CreateEndpointResponse
+	105, // 300: spillway.v1.AdminService.DeleteEndpoint:output_type -> spillway.v1.DeleteEndpointResponse
+	112, // 301: spillway.v1.AdminService.DeleteTenants:output_type -> spillway.v1.DeleteTenantsResponse
+	115, // 302: spillway.v1.AdminService.GetTenant:output_type -> spillway.v1.GetTenantResponse
+	117, // 303: spillway.v1.AdminService.ListTenants:output_type -> spillway.v1.ListTenantsResponse
+	222, // 304: spillway.v1.AdminService.RecordAttempts:output_type -> spillway.v1.RecordAttemptsResponse
+	223, // 305: spillway.v1.AdminService.RecordSync:output_type -> spillway.v1.RecordSyncResponse
+	224, // 306: spillway.v1.AdminService.ListLastSyncs:output_type -> spillway.v1.ListLastSyncsResponse
+	225, // 307: spillway.v1.AdminService.RecordTables:output_type -> spillway.v1.RecordTablesResponse
+	226, // 308: spillway.v1.AdminService.ListWarehouseTables:output_type -> spillway.v1.ListWarehouseTablesResponse
+	227, // 309: spillway.v1.AdminService.ForgetTables:output_type -> spillway.v1.ForgetTablesResponse
+	228, // 310: spillway.v1.AdminService.SwapLoginState:output_type -> spillway.v1.SwapLoginStateResponse
+	229, // 311: spillway.v1.AdminService.BeginLogin:output_type -> spillway.v1.BeginLoginResponse
+	230, // 312: spillway.v1.AdminService.FinishLogin:output_type -> spillway.v1.FinishLoginResponse
+	231, // 313: spillway.v1.AdminService.ExchangeLoginCodes:output_type -> spillway.v1.ExchangeLoginCodesResponse
+	232, // 314: spillway.v1.AdminService.ListAttempts:output_type -> spillway.v1.ListAttemptsResponse
+	233, // 315: spillway.v1.AdminService.ListViolations:output_type -> spillway.v1.ListViolationsResponse
+	234, // 316: spillway.v1.AdminService.ListDeliveries:output_type -> spillway.v1.ListDeliveriesResponse
+	235, // 317: spillway.v1.AdminService.ListDeliveryCounts:output_type -> spillway.v1.ListDeliveryCountsResponse
+	236, // 318: spillway.v1.AdminService.GetHistory:output_type -> spillway.v1.GetHistoryResponse
+	237, // 319: spillway.v1.AdminService.GetUsage:output_type -> spillway.v1.GetUsageResponse
+	238, // 320: spillway.v1.AdminService.ReplayMessages:output_type -> spillway.v1.ReplayMessagesResponse
+	239, // 321: spillway.v1.AdminService.SendTestEvent:output_type -> spillway.v1.SendTestEventResponse
+	240, // 322: spillway.v1.AdminService.Erase:output_type -> spillway.v1.EraseResponse
+	241, // 323: spillway.v1.AdminService.GetErasures:output_type -> spillway.v1.GetErasuresResponse
+	242, // 324: spillway.v1.AdminService.ListErasures:output_type -> spillway.v1.ListErasuresResponse
+	243, // 325: spillway.v1.AdminService.LiftSuppressions:output_type -> spillway.v1.LiftSuppressionsResponse
+	244, // 326: spillway.v1.AdminService.RecordScrub:output_type -> spillway.v1.RecordScrubResponse
+	121, // 327: spillway.v1.AdminService.CreateRoute:output_type -> spillway.v1.CreateRouteResponse
+	123, // 328: spillway.v1.AdminService.UpdateRoute:output_type -> spillway.v1.UpdateRouteResponse
+	129, // 329: spillway.v1.AdminService.GetRoute:output_type -> spillway.v1.GetRouteResponse
+	131, // 330: spillway.v1.AdminService.ListRoutes:output_type -> spillway.v1.ListRoutesResponse
+	133, // 331: spillway.v1.AdminService.DeleteRoute:output_type -> spillway.v1.DeleteRouteResponse
+	135, // 332: spillway.v1.AdminService.ColocateRoute:output_type -> spillway.v1.ColocateRouteResponse
+	126, // 333: spillway.v1.AdminService.ValidateDefinitions:output_type -> spillway.v1.ValidateDefinitionsResponse
+	245, // 334: spillway.v1.AdminService.RotateSigningSecret:output_type -> spillway.v1.RotateSigningSecretResponse
+	246, // 335: spillway.v1.AdminService.CreateToken:output_type -> spillway.v1.CreateTokenResponse
+	247, // 336: spillway.v1.AdminService.CreatePortalLink:output_type -> spillway.v1.CreatePortalLinkResponse
+	248, // 337: spillway.v1.AdminService.AddSources:output_type -> spillway.v1.AddSourcesResponse
+	249, // 338: spillway.v1.AdminService.ListSources:output_type -> spillway.v1.ListSourcesResponse
+	250, // 339: spillway.v1.AdminService.RemoveSource:output_type -> spillway.v1.RemoveSourceResponse
+	251, // 340: spillway.v1.AdminService.ListWriteKeys:output_type -> spillway.v1.ListWriteKeysResponse
+	252, // 341: spillway.v1.AdminService.CreateWriteKey:output_type -> spillway.v1.CreateWriteKeyResponse
+	253, // 342: spillway.v1.AdminService.ImportWriteKey:output_type -> spillway.v1.ImportWriteKeyResponse
+	254, // 343: spillway.v1.AdminService.UpdateWriteKey:output_type -> spillway.v1.UpdateWriteKeyResponse
+	255, // 344: spillway.v1.AdminService.RevokeWriteKey:output_type -> spillway.v1.RevokeWriteKeyResponse
+	256, // 345: spillway.v1.AdminService.ListTokens:output_type -> spillway.v1.ListTokensResponse
+	257, // 346: spillway.v1.AdminService.RevokeToken:output_type -> spillway.v1.RevokeTokenResponse
+	258, // 347: spillway.v1.AdminService.GetCaller:output_type -> spillway.v1.GetCallerResponse
+	259, // [259:348] is the sub-list for method output_type
+	170, // [170:259] is the sub-list for method input_type
+	170, // [170:170] is the sub-list for extension type_name
+	170, // [170:170] is the sub-list for extension extendee
+	0,   // [0:170] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_admin_service_proto_init() }
@@ -12461,8 +13054,8 @@ func file_spillway_v1_admin_service_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_spillway_v1_admin_service_proto_rawDesc), len(file_spillway_v1_admin_service_proto_rawDesc)),
-			NumEnums:      10,
-			NumMessages:   133,
+			NumEnums:      11,
+			NumMessages:   137,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

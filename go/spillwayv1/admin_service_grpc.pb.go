@@ -59,6 +59,8 @@ const (
 	AdminService_ListSettingWarnings_FullMethodName   = "/spillway.v1.AdminService/ListSettingWarnings"
 	AdminService_PatchTenants_FullMethodName          = "/spillway.v1.AdminService/PatchTenants"
 	AdminService_UpdateTenants_FullMethodName         = "/spillway.v1.AdminService/UpdateTenants"
+	AdminService_CreateEndpoint_FullMethodName        = "/spillway.v1.AdminService/CreateEndpoint"
+	AdminService_DeleteEndpoint_FullMethodName        = "/spillway.v1.AdminService/DeleteEndpoint"
 	AdminService_DeleteTenants_FullMethodName         = "/spillway.v1.AdminService/DeleteTenants"
 	AdminService_GetTenant_FullMethodName             = "/spillway.v1.AdminService/GetTenant"
 	AdminService_ListTenants_FullMethodName           = "/spillway.v1.AdminService/ListTenants"
@@ -246,8 +248,17 @@ type AdminServiceClient interface {
 	// retry the call. Returns NOT_FOUND if the destination does not exist. This call and the next six
 	// exist since 0.4.0.
 	UpdateTenants(ctx context.Context, in *UpdateTenantsRequest, opts ...grpc.CallOption) (*UpdateTenantsResponse, error)
-	// Removes the settings of tenants. Their messages stay unless the request purges them, and follow
-	// the destination's settings. The response warns if those expose them.
+	// Subscribes a tenant to a target with a new endpoint, under the lowest number that is free. It
+	// never changes an existing endpoint, and returns ALREADY_EXISTS if no number is free. A repeated
+	// call creates another endpoint. This call and the next need feature level 9.
+	CreateEndpoint(ctx context.Context, in *CreateEndpointRequest, opts ...grpc.CallOption) (*CreateEndpointResponse, error)
+	// Deletes an endpoint's subscriptions, URL, credentials and choice of events, its waiting messages
+	// and its dead letters. Limits, field rules and consent categories stay. After an error, repeat
+	// the call.
+	DeleteEndpoint(ctx context.Context, in *DeleteEndpointRequest, opts ...grpc.CallOption) (*DeleteEndpointResponse, error)
+	// Removes the settings of tenants. Their messages stay unless the request purges them. Returns
+	// INVALID_ARGUMENT if those would then go to the destination's URL or with its credentials,
+	// unless `remove` allows that.
 	DeleteTenants(ctx context.Context, in *DeleteTenantsRequest, opts ...grpc.CallOption) (*DeleteTenantsResponse, error)
 	// Returns the settings of one tenant, with its secrets.
 	GetTenant(ctx context.Context, in *GetTenantRequest, opts ...grpc.CallOption) (*GetTenantResponse, error)
@@ -807,6 +818,26 @@ func (c *adminServiceClient) UpdateTenants(ctx context.Context, in *UpdateTenant
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(UpdateTenantsResponse)
 	err := c.cc.Invoke(ctx, AdminService_UpdateTenants_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) CreateEndpoint(ctx context.Context, in *CreateEndpointRequest, opts ...grpc.CallOption) (*CreateEndpointResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CreateEndpointResponse)
+	err := c.cc.Invoke(ctx, AdminService_CreateEndpoint_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *adminServiceClient) DeleteEndpoint(ctx context.Context, in *DeleteEndpointRequest, opts ...grpc.CallOption) (*DeleteEndpointResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeleteEndpointResponse)
+	err := c.cc.Invoke(ctx, AdminService_DeleteEndpoint_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -1421,8 +1452,17 @@ type AdminServiceServer interface {
 	// retry the call. Returns NOT_FOUND if the destination does not exist. This call and the next six
 	// exist since 0.4.0.
 	UpdateTenants(context.Context, *UpdateTenantsRequest) (*UpdateTenantsResponse, error)
-	// Removes the settings of tenants. Their messages stay unless the request purges them, and follow
-	// the destination's settings. The response warns if those expose them.
+	// Subscribes a tenant to a target with a new endpoint, under the lowest number that is free. It
+	// never changes an existing endpoint, and returns ALREADY_EXISTS if no number is free. A repeated
+	// call creates another endpoint. This call and the next need feature level 9.
+	CreateEndpoint(context.Context, *CreateEndpointRequest) (*CreateEndpointResponse, error)
+	// Deletes an endpoint's subscriptions, URL, credentials and choice of events, its waiting messages
+	// and its dead letters. Limits, field rules and consent categories stay. After an error, repeat
+	// the call.
+	DeleteEndpoint(context.Context, *DeleteEndpointRequest) (*DeleteEndpointResponse, error)
+	// Removes the settings of tenants. Their messages stay unless the request purges them. Returns
+	// INVALID_ARGUMENT if those would then go to the destination's URL or with its credentials,
+	// unless `remove` allows that.
 	DeleteTenants(context.Context, *DeleteTenantsRequest) (*DeleteTenantsResponse, error)
 	// Returns the settings of one tenant, with its secrets.
 	GetTenant(context.Context, *GetTenantRequest) (*GetTenantResponse, error)
@@ -1698,6 +1738,12 @@ func (UnimplementedAdminServiceServer) PatchTenants(context.Context, *PatchTenan
 }
 func (UnimplementedAdminServiceServer) UpdateTenants(context.Context, *UpdateTenantsRequest) (*UpdateTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method UpdateTenants not implemented")
+}
+func (UnimplementedAdminServiceServer) CreateEndpoint(context.Context, *CreateEndpointRequest) (*CreateEndpointResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreateEndpoint not implemented")
+}
+func (UnimplementedAdminServiceServer) DeleteEndpoint(context.Context, *DeleteEndpointRequest) (*DeleteEndpointResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteEndpoint not implemented")
 }
 func (UnimplementedAdminServiceServer) DeleteTenants(context.Context, *DeleteTenantsRequest) (*DeleteTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DeleteTenants not implemented")
@@ -2570,6 +2616,42 @@ func _AdminService_UpdateTenants_Handler(srv interface{}, ctx context.Context, d
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AdminServiceServer).UpdateTenants(ctx, req.(*UpdateTenantsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_CreateEndpoint_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreateEndpointRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).CreateEndpoint(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_CreateEndpoint_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).CreateEndpoint(ctx, req.(*CreateEndpointRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AdminService_DeleteEndpoint_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeleteEndpointRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AdminServiceServer).DeleteEndpoint(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AdminService_DeleteEndpoint_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AdminServiceServer).DeleteEndpoint(ctx, req.(*DeleteEndpointRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -3582,6 +3664,14 @@ var AdminService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "UpdateTenants",
 			Handler:    _AdminService_UpdateTenants_Handler,
+		},
+		{
+			MethodName: "CreateEndpoint",
+			Handler:    _AdminService_CreateEndpoint_Handler,
+		},
+		{
+			MethodName: "DeleteEndpoint",
+			Handler:    _AdminService_DeleteEndpoint_Handler,
 		},
 		{
 			MethodName: "DeleteTenants",

@@ -50,8 +50,8 @@ type Endpoint struct {
 	// Expiry times of the tenant's rotated signing secrets. The key "destination" says until when
 	// requests are also signed with the destination's secrets. Since 0.5.0.
 	SigningSecretEnds map[string]string `protobuf:"bytes,8,rep,name=signing_secret_ends,json=signingSecretEnds,proto3" json:"signing_secret_ends,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The tenant's expressions. Each one that is set replaces the destination's. A customer can
-	// neither set nor read them. Since 0.5.0.
+	// The tenant's expressions. Each one that is set replaces the destination's, except that an
+	// event must pass both filters. A customer can neither set nor read them. Since 0.5.0.
 	Mapping *HttpMapping `protobuf:"bytes,9,opt,name=mapping,proto3" json:"mapping,omitempty"`
 	// Additional values. They override destination values with the same name. Since 0.5.0.
 	Values map[string]string `protobuf:"bytes,10,rep,name=values,proto3" json:"values,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -77,7 +77,16 @@ type Endpoint struct {
 	Description string `protobuf:"bytes,17,opt,name=description,proto3" json:"description,omitempty"`
 	// The endpoint's id at the service that it came from, such as "svix:ep_1srOrx", in up to 255
 	// bytes. By it, `spillway import` finds the endpoint again. Since 0.8.0.
-	ImportedFrom  string `protobuf:"bytes,18,opt,name=imported_from,json=importedFrom,proto3" json:"imported_from,omitempty"`
+	ImportedFrom string `protobuf:"bytes,18,opt,name=imported_from,json=importedFrom,proto3" json:"imported_from,omitempty"`
+	// The operator's grant: the tenant's own URL and token URL get the destination's credentials,
+	// although their origin is not the destination's. A customer cannot set it. It stays until it is
+	// removed by name, or the origin changes. This field and the next two exist since 0.9.0.
+	InheritsCredentials bool `protobuf:"varint,19,opt,name=inherits_credentials,json=inheritsCredentials,proto3" json:"inherits_credentials,omitempty"`
+	// Output only: the destination's `credentials_generation` for which the credentials were given.
+	CredentialsGeneration uint32 `protobuf:"varint,20,opt,name=credentials_generation,json=credentialsGeneration,proto3" json:"credentials_generation,omitempty"`
+	// Only leases have this field, and no request can set it. If it is false, a URL or token URL that
+	// an operator set has the grant, as all had before 0.9.0.
+	NeedsGrant    bool `protobuf:"varint,21,opt,name=needs_grant,json=needsGrant,proto3" json:"needs_grant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -236,6 +245,27 @@ func (x *Endpoint) GetImportedFrom() string {
 		return x.ImportedFrom
 	}
 	return ""
+}
+
+func (x *Endpoint) GetInheritsCredentials() bool {
+	if x != nil {
+		return x.InheritsCredentials
+	}
+	return false
+}
+
+func (x *Endpoint) GetCredentialsGeneration() uint32 {
+	if x != nil {
+		return x.CredentialsGeneration
+	}
+	return 0
+}
+
+func (x *Endpoint) GetNeedsGrant() bool {
+	if x != nil {
+		return x.NeedsGrant
+	}
+	return false
 }
 
 // Authenticates with OAuth 2: with a refresh token (RFC 6749, 6), a signed JWT (RFC 7523, 2.1), or
@@ -1047,7 +1077,7 @@ var File_spillway_v1_http_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_http_proto_rawDesc = "" +
 	"\n" +
-	"\x16spillway/v1/http.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\"\x98\b\n" +
+	"\x16spillway/v1/http.proto\x12\vspillway.v1\x1a\x1egoogle/protobuf/duration.proto\"\xa3\t\n" +
 	"\bEndpoint\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12<\n" +
 	"\aheaders\x18\x02 \x03(\v2\".spillway.v1.Endpoint.HeadersEntryR\aheaders\x12'\n" +
@@ -1071,7 +1101,11 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"hashFields\x12\x19\n" +
 	"\bhash_key\x18\x10 \x01(\tR\ahashKey\x12 \n" +
 	"\vdescription\x18\x11 \x01(\tR\vdescription\x12#\n" +
-	"\rimported_from\x18\x12 \x01(\tR\fimportedFrom\x1a:\n" +
+	"\rimported_from\x18\x12 \x01(\tR\fimportedFrom\x121\n" +
+	"\x14inherits_credentials\x18\x13 \x01(\bR\x13inheritsCredentials\x125\n" +
+	"\x16credentials_generation\x18\x14 \x01(\rR\x15credentialsGeneration\x12\x1f\n" +
+	"\vneeds_grant\x18\x15 \x01(\bR\n" +
+	"needsGrant\x1a:\n" +
 	"\fHeadersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +

@@ -27,6 +27,7 @@ from spillway.broker.services.admin.destination_list import DestinationList
 from spillway.broker.services.admin.destination_stats import DestinationStatsHandler
 from spillway.broker.services.admin.destinations import DestinationHandlers
 from spillway.broker.services.admin.dry_run import DryRun
+from spillway.broker.services.admin.endpoint_life import EndpointCalls, EndpointLife
 from spillway.broker.services.admin.erasure import ErasureHandlers
 from spillway.broker.services.admin.messages import MessageHandlers
 from spillway.broker.services.admin.oauth_flow import OAuthFlow, TenantCalls
@@ -40,10 +41,12 @@ from spillway.broker.services.admin.source_limits import SourceLimits
 from spillway.broker.services.admin.source_lists import SourceLists
 from spillway.broker.services.admin.sources import SourceHandlers
 from spillway.broker.services.admin.stuck_queues import StuckQueueHandlers
+from spillway.broker.services.admin.subscription_changes import SubscriptionChanges
 from spillway.broker.services.admin.syncs import SyncHandlers
 from spillway.broker.services.admin.tenant_changes import TenantChanges
 from spillway.broker.services.admin.tenant_deletion import TenantDeletion
 from spillway.broker.services.admin.tenant_store import TenantStore
+from spillway.broker.services.admin.tenant_writer import TenantWriter
 from spillway.broker.services.admin.tenants import TenantHandlers
 from spillway.broker.services.admin.tokens import TokenHandlers
 from spillway.broker.services.admin.top_tenants import TopTenants
@@ -208,17 +211,12 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         now_ms,
         node.context.sent_names.fields,
     )
-    changes = TenantChanges(
-        meta_leader,
-        shards,
-        store,
-        tenants,
-        sealer,
-        node.mapping_checks,
-        BacklogChanges(node.meta, trials),
-        warnings,
-    )
+    writer = TenantWriter(meta_leader, shards, store, tenants, sealer, node.mapping_checks)
+    backlogs = BacklogChanges(node.meta, trials)
+    subscriptions = SubscriptionChanges(meta_leader, shards, store, tenants, writer, backlogs)
+    changes = TenantChanges(meta_leader, shards, store, writer, subscriptions, backlogs, warnings)
 
+    dead_letters = DeadLetterHandlers(node.context, meta_leader, shards, node.storage_quotas)
     messages = MessageHandlers(meta_leader, shards)
     attempts = AttemptHandlers(meta_leader, shards, hidden_users, now_ms)
     exchanges = CodeExchanges(meta_leader, node.context.authorization_codes)
@@ -289,7 +287,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         messages,
         QueueListHandler(meta_leader, shards),
         StuckQueueHandlers(meta_leader, shards, breakers, node.levels, now_ms),
-        DeadLetterHandlers(node.context, meta_leader, shards, node.storage_quotas),
+        dead_letters,
         TopTenants(meta_leader, shards),
         WatermarkHandler(meta_leader, shards, now_ms),
         counts,
@@ -301,6 +299,15 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TokenHandlers(meta_leader, now_ms, node.context.spare_time),
         tenants,
         changes,
+        EndpointLife(
+            meta_leader,
+            store,
+            tenants,
+            writer,
+            EndpointCalls(
+                changes.PatchTenants, messages.PurgeMessages, dead_letters.PurgeDeadLetters
+            ),
+        ),
         oauth,
         exchanges,
         attempts,

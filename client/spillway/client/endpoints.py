@@ -281,6 +281,8 @@ class HttpTarget:
     # Also send the signature as svix-id, svix-timestamp and svix-signature, for receivers that were
     # written for Svix
     svix_headers: bool = False
+    # Changes when the destination gets another origin without its credentials. Set by nodes
+    credentials_generation: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -325,6 +327,10 @@ class Endpoint:
     description: str = ""
     # The endpoint's id at the service that it came from. Set by spillway import (up to 255 bytes)
     imported_from: str = ""
+    # Send the destination's credentials to the tenant's URL, although it has another origin
+    inherits_credentials: bool = False
+    # The destination's generation for which the credentials were given. Set by nodes
+    credentials_generation: int | None = None
 
 
 CLASSES: dict[str, Any] = {

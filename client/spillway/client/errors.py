@@ -124,7 +124,7 @@ class RouteNotFound(NotFound):
 
 
 class AlreadyExists(SpillwayError):
-    """The name is taken, by a destination or a route."""
+    """The name is taken, by a destination, a route, a tenant or an endpoint."""
 
 
 class Conflict(SpillwayError):

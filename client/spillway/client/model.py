@@ -77,6 +77,9 @@ class Destination:
     etag: str = ""
     # Set after a change: warnings about settings that were stored but will not work.
     warnings: tuple[str, ...] = field(default=(), compare=False)
+    # Write-only: the receiver has moved to the new URL, so its credentials and the tenants' go
+    # along. To leave them behind, update it with `remove=["credentials"]`.
+    move_credentials: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,13 +87,20 @@ class Subscription:
     """Enables one target of a route for one tenant."""
 
     filter: str = ""  # A CEL expression, as in `RouteTarget`. A message must pass both filters.
-    disabled: bool = False  # If true, the route stops copying events to the target.
+    # If true, the endpoint is disconnected: it gets no new events, and those that wait are kept.
+    disabled: bool = False
     # Write-only: an endpoint to store in the tenant's settings at the target destination.
     http: Endpoint | None = None
     # The names of the events to copy. If empty, all names are allowed.
     events: tuple[str, ...] = ()
     # See `Tenant.event_patterns`.
     event_patterns: tuple[str, ...] = field(default=(), compare=False)
+    # Write-only: the etag that you read with the tenant's settings at the target destination.
+    etag: str = field(default="", compare=False)
+    # Write-only: fail if the tenant has this subscription, or a URL or credentials at the target.
+    must_not_exist: bool = field(default=False, compare=False)
+    # Write-only: in a patch without a mask, leave the subscription disabled if it is.
+    keep_disabled: bool = field(default=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,6 +131,16 @@ class Tenant:
     # The required consent categories, as this tenant's consent manager names them. If empty, the
     # destination's categories apply.
     consent_categories: tuple[str, ...] = ()
+    # Write-only: makes `patch_tenants` fail if the tenant has settings already.
+    must_not_exist: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedEndpoint:
+    """Counts what was deleted with an endpoint."""
+
+    messages: int
+    dead_letters: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +152,7 @@ class BacklogChange:
     removed_min: int
     removed_max: int
     incomplete: bool  # True if some shards did not respond.
-    can_be_kept: bool  # True if `later_events_only` would preserve the messages.
+    can_be_kept: bool  # True if `later_events_only` preserves the messages.
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +164,7 @@ class TenantChange:
     differences: tuple[str, ...]  # What changed, as text without secrets.
     warnings: tuple[str, ...]  # Warnings about settings that were stored but will not work.
     etag: str = field(default="", compare=False)  # The etag after the call.
-    # The secrets generated for a customer's new URLs, by destination or subscription. The customer
+    # The secrets generated for URLs with a new origin, by destination or subscription. A customer
     # cannot retrieve them later.
     signing_secrets: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
     # Set in a dry run, if the change affects which messages are delivered.
@@ -1247,6 +1267,7 @@ class TenantDestination:
     # The destination's field rules, which apply beside the tenant's own.
     drop_fields: tuple[str, ...] = ()
     hash_fields: tuple[str, ...] = ()
+    disconnected: bool = False  # True if `unsubscribe` has stopped its deliveries.
 
 
 @dataclass(frozen=True, slots=True)

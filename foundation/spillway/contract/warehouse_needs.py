@@ -74,3 +74,14 @@ def with_warehouse_needs(
 ) -> Mapping[str, Declared | Need]:
     """Adds the needs of a kind of warehouse to those of a policy, whose entries take precedence."""
     return {**_NEEDS[kind], **declared} if kind in _NEEDS else declared
+
+
+def plain_values(kind: str) -> set[str]:
+    """Returns the names of a warehouse's values that say where and what to load, and so are no
+    credentials."""
+    needs = _NEEDS.get(kind, {})
+    return {"since", "schema"} | {
+        part.removeprefix("values.")
+        for part, need in needs.items()
+        if part.startswith("values.") and not need.secret
+    }

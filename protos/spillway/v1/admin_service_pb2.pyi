@@ -424,6 +424,38 @@ STALL_CAUSE_HELD: StallCause.ValueType  # 12
 """Its first message violates the tracking plan, and is held. Since 0.7.0."""
 Global___StallCause: _TypeAlias = StallCause  # noqa: Y015
 
+class _EndpointStep:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _EndpointStepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EndpointStep.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    ENDPOINT_STEP_UNSPECIFIED: _EndpointStep.ValueType  # 0
+    """None."""
+    ENDPOINT_STEP_CREATE: _EndpointStep.ValueType  # 1
+    """Like ENDPOINT_STEP_CONNECT, but it must have neither a URL nor credentials yet."""
+    ENDPOINT_STEP_CONNECT: _EndpointStep.ValueType  # 2
+    """Deliveries resume if a disconnection has stopped them."""
+    ENDPOINT_STEP_DISCONNECT: _EndpointStep.ValueType  # 3
+    """Deliveries stop."""
+    ENDPOINT_STEP_DELETE: _EndpointStep.ValueType  # 4
+    """Its URL, credentials and choice of events are deleted."""
+
+class EndpointStep(_EndpointStep, metaclass=_EndpointStepEnumTypeWrapper):
+    """Used between nodes: a step in the life of an endpoint."""
+
+ENDPOINT_STEP_UNSPECIFIED: EndpointStep.ValueType  # 0
+"""None."""
+ENDPOINT_STEP_CREATE: EndpointStep.ValueType  # 1
+"""Like ENDPOINT_STEP_CONNECT, but it must have neither a URL nor credentials yet."""
+ENDPOINT_STEP_CONNECT: EndpointStep.ValueType  # 2
+"""Deliveries resume if a disconnection has stopped them."""
+ENDPOINT_STEP_DISCONNECT: EndpointStep.ValueType  # 3
+"""Deliveries stop."""
+ENDPOINT_STEP_DELETE: EndpointStep.ValueType  # 4
+"""Its URL, credentials and choice of events are deleted."""
+Global___EndpointStep: _TypeAlias = EndpointStep  # noqa: Y015
+
 class _OverBudget:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -462,10 +494,17 @@ class Destination(_message.Message):
     POLICY_FIELD_NUMBER: _builtins.int
     HTTP_FIELD_NUMBER: _builtins.int
     ETAG_FIELD_NUMBER: _builtins.int
+    MOVE_CREDENTIALS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The destination's name: 1 to 255 bytes of UTF-8, no control characters, no '*'."""
     etag: _builtins.str
     """Output only: identifies this version of the destination. Changes with every update."""
+    move_credentials: _builtins.bool
+    """Input only: says that a new URL or token URL belongs to the same receiver, so that the
+    credentials of the destination and its tenants go along. If the origin (scheme, host and port)
+    changes and there are any, an update needs either this, or "credentials" in its `remove`. Since
+    0.9.0.
+    """
     @_builtins.property
     def policy(self) -> Global___DeliveryPolicy:
         """How its messages are delivered. Unset fields take their defaults."""
@@ -481,10 +520,11 @@ class Destination(_message.Message):
         policy: Global___DeliveryPolicy | None = ...,
         http: Global___HttpTarget | None = ...,
         etag: _builtins.str = ...,
+        move_credentials: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["etag", b"etag", "http", b"http", "name", b"name", "policy", b"policy"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["etag", b"etag", "http", b"http", "move_credentials", b"move_credentials", "name", b"name", "policy", b"policy"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1095,6 +1135,7 @@ class HttpTarget(_message.Message):
     WAREHOUSE_TABLES_MAX_FIELD_NUMBER: _builtins.int
     RELAY_FIELD_NUMBER: _builtins.int
     SVIX_HEADERS_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_GENERATION_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The URL that messages are sent to: http:// or https://, up to 2048 bytes. Empty with
     `url_per_tenant`.
@@ -1166,6 +1207,11 @@ class HttpTarget(_message.Message):
     """Also sends the three headers of Standard Webhooks under Svix's names: `svix-id`,
     `svix-timestamp` and `svix-signature`. Since 0.8.0. Older dispatchers send nothing for such a
     target.
+    """
+    credentials_generation: _builtins.int
+    """Output only: changes when the destination gets another origin and leaves the credentials behind.
+    A tenant's credentials for the shared URL are sent only while its endpoint has the same number.
+    Since 0.9.0. Older dispatchers send nothing for such a target.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -1309,10 +1355,11 @@ class HttpTarget(_message.Message):
         warehouse_tables_max: _builtins.int = ...,
         relay: _builtins.bool = ...,
         svix_headers: _builtins.bool = ...,
+        credentials_generation: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "batch", b"batch", "mapping", b"mapping", "oauth2", b"oauth2", "signature", b"signature", "timeout", b"timeout", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "drop_fields", b"drop_fields", "hash_fields", b"hash_fields", "hash_key", b"hash_key", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "omit_message_headers", b"omit_message_headers", "redirects_max", b"redirects_max", "relay", b"relay", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "svix_headers", b"svix_headers", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "warehouse", b"warehouse", "warehouse_filter", b"warehouse_filter", "warehouse_routes", b"warehouse_routes", "warehouse_tables_max", b"warehouse_tables_max", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_private_addresses", b"allow_private_addresses", "aws", b"aws", "batch", b"batch", "compression", b"compression", "concurrency_auto", b"concurrency_auto", "concurrency_max", b"concurrency_max", "content_type", b"content_type", "credentials_generation", b"credentials_generation", "drop_fields", b"drop_fields", "hash_fields", b"hash_fields", "hash_key", b"hash_key", "headers", b"headers", "mapping", b"mapping", "method", b"method", "oauth2", b"oauth2", "omit_message_headers", b"omit_message_headers", "redirects_max", b"redirects_max", "relay", b"relay", "secrets", b"secrets", "signature", b"signature", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "statuses", b"statuses", "svix_headers", b"svix_headers", "timeout", b"timeout", "tls", b"tls", "url", b"url", "url_per_tenant", b"url_per_tenant", "values", b"values", "warehouse", b"warehouse", "warehouse_filter", b"warehouse_filter", "warehouse_routes", b"warehouse_routes", "warehouse_tables_max", b"warehouse_tables_max", "withhold_from_tenants", b"withhold_from_tenants"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4576,6 +4623,7 @@ class TenantDestination(_message.Message):
     WAREHOUSE_FIELD_NUMBER: _builtins.int
     DROP_FIELDS_FIELD_NUMBER: _builtins.int
     HASH_FIELDS_FIELD_NUMBER: _builtins.int
+    DISCONNECTED_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -4618,6 +4666,10 @@ class TenantDestination(_message.Message):
     """Whether the tenant has to authorize the destination's OAuth client. Since 0.6.0."""
     warehouse: _builtins.str
     """The destination's `http.warehouse`; empty unless it is a warehouse. Since 0.7.0."""
+    disconnected: _builtins.bool
+    """The tenant is disabled because its subscription was, and enabling that resumes its deliveries.
+    Since 0.9.0.
+    """
     @_builtins.property
     def explanation(self) -> Global___ExplainResponse:
         """What Explain says, without the problems of nodes. Set if there are messages."""
@@ -4694,10 +4746,11 @@ class TenantDestination(_message.Message):
         warehouse: _builtins.str = ...,
         drop_fields: _abc.Iterable[_builtins.str] | None = ...,
         hash_fields: _abc.Iterable[_builtins.str] | None = ...,
+        disconnected: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["explanation", b"explanation", "grant", b"grant", "last_attempt", b"last_attempt", "setup", b"setup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_patterns", b"account_patterns", "dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "drop_fields", b"drop_fields", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "grant", b"grant", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "hash_fields", b"hash_fields", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names", "warehouse", b"warehouse"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["account_patterns", b"account_patterns", "dead_letters", b"dead_letters", "dead_letters_incomplete", b"dead_letters_incomplete", "destination", b"destination", "destination_paused", b"destination_paused", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "disconnected", b"disconnected", "drop_fields", b"drop_fields", "endpoints_max", b"endpoints_max", "explanation", b"explanation", "grant", b"grant", "has_own_url", b"has_own_url", "has_settings", b"has_settings", "hash_fields", b"hash_fields", "http", b"http", "keeps_delivered", b"keeps_delivered", "last_attempt", b"last_attempt", "login", b"login", "messages", b"messages", "missing", b"missing", "offered_by", b"offered_by", "paused", b"paused", "setup", b"setup", "source", b"source", "subscribed", b"subscribed", "tenant", b"tenant", "url_per_tenant", b"url_per_tenant", "value_names", b"value_names", "warehouse", b"warehouse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4836,6 +4889,7 @@ class Tenant(_message.Message):
     EVENTS_FIELD_NUMBER: _builtins.int
     EVENT_PATTERNS_FIELD_NUMBER: _builtins.int
     CONSENT_CATEGORIES_FIELD_NUMBER: _builtins.int
+    MUST_NOT_EXIST_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The tenant's name: up to 255 bytes, no control characters. May be empty."""
     disabled: _builtins.bool
@@ -4843,7 +4897,7 @@ class Tenant(_message.Message):
     filter: _builtins.str
     """A CEL expression that selects the messages to deliver, like the filter of a route's target.
     Other messages are deleted when they reach the head of their queue. If the filter raises an
-    error, the message is dead-lettered.
+    error, the message is dead-lettered. A change applies to later messages.
     """
     etag: _builtins.str
     """Identifies this version of the settings. PatchTenants checks it if it is set; UpdateTenants
@@ -4851,6 +4905,10 @@ class Tenant(_message.Message):
     """
     disabled_reason: _builtins.str
     """Output only: a human-readable reason, set together with `disabled_time`."""
+    must_not_exist: _builtins.bool
+    """Input only: PatchTenants returns ALREADY_EXISTS if the tenant has settings here. Needs feature
+    level 9.
+    """
     @_builtins.property
     def http(self) -> _http_pb2.Endpoint:
         """The tenant's own URL and credentials. Requires a destination with an HTTP target."""
@@ -4908,10 +4966,11 @@ class Tenant(_message.Message):
         events: _abc.Iterable[_builtins.str] | None = ...,
         event_patterns: _abc.Iterable[_builtins.str] | None = ...,
         consent_categories: _abc.Iterable[_builtins.str] | None = ...,
+        must_not_exist: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disabled_time", b"disabled_time", "http", b"http", "policy", b"policy"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consent_categories", b"consent_categories", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "disabled_time", b"disabled_time", "etag", b"etag", "event_patterns", b"event_patterns", "events", b"events", "filter", b"filter", "http", b"http", "name", b"name", "policy", b"policy", "subscriptions", b"subscriptions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consent_categories", b"consent_categories", "disabled", b"disabled", "disabled_reason", b"disabled_reason", "disabled_time", b"disabled_time", "etag", b"etag", "event_patterns", b"event_patterns", "events", b"events", "filter", b"filter", "http", b"http", "must_not_exist", b"must_not_exist", "name", b"name", "policy", b"policy", "subscriptions", b"subscriptions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4928,17 +4987,32 @@ class Subscription(_message.Message):
     HTTP_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     EVENT_PATTERNS_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
+    MUST_NOT_EXIST_FIELD_NUMBER: _builtins.int
+    KEEP_DISABLED_FIELD_NUMBER: _builtins.int
     filter: _builtins.str
     """A CEL expression that messages must match to be copied, in addition to the filter of the
     route's target. Both filters have the same syntax and limits.
     """
     disabled: _builtins.bool
-    """Stops copying new messages to the target. Queued copies are still delivered."""
+    """Disconnects the endpoint: no new messages are copied to it, and those that wait are not
+    delivered until it is enabled again. Deliveries go on if the request sets `drain`, or if another
+    route still copies the tenant's messages to the target.
+    """
+    etag: _builtins.str
+    """Input only: if set, it must be the etag of the tenant's settings in the target. Since 0.9.0."""
+    must_not_exist: _builtins.bool
+    """Input only: the call returns ALREADY_EXISTS if the tenant has this subscription, or a URL or
+    credentials in the target. Needs feature level 9.
+    """
+    keep_disabled: _builtins.bool
+    """Input only: with an empty mask, a subscription that is disabled stays so. Set it when you import
+    subscriptions, which a customer may have disconnected since. Since 0.9.0.
+    """
     @_builtins.property
     def http(self) -> _http_pb2.Endpoint:
         """Input only: the tenant's URL or credentials for this target. Any fields that you set are saved
-        to the tenant's settings in the target destination before the subscription is saved. The etag
-        of those settings covers them.
+        to the tenant's settings in the target destination before the subscription is saved.
         """
 
     @_builtins.property
@@ -4960,10 +5034,13 @@ class Subscription(_message.Message):
         http: _http_pb2.Endpoint | None = ...,
         events: _abc.Iterable[_builtins.str] | None = ...,
         event_patterns: _abc.Iterable[_builtins.str] | None = ...,
+        etag: _builtins.str = ...,
+        must_not_exist: _builtins.bool = ...,
+        keep_disabled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["http", b"http"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "event_patterns", b"event_patterns", "events", b"events", "filter", b"filter", "http", b"http"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disabled", b"disabled", "etag", b"etag", "event_patterns", b"event_patterns", "events", b"events", "filter", b"filter", "http", b"http", "keep_disabled", b"keep_disabled", "must_not_exist", b"must_not_exist"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -4983,6 +5060,10 @@ class PatchTenantsRequest(_message.Message):
     EXISTING_ONLY_FIELD_NUMBER: _builtins.int
     KEEP_SHARED_URL_FIELD_NUMBER: _builtins.int
     LATER_EVENTS_ONLY_FIELD_NUMBER: _builtins.int
+    MOVE_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    DELETE_WAITING_FIELD_NUMBER: _builtins.int
+    DRAIN_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
@@ -5002,11 +5083,20 @@ class PatchTenantsRequest(_message.Message):
     link tokens.
     """
     later_events_only: _builtins.bool
-    """Applies a tenant's new `events` or `filter` only to future messages. By default, the change
-    also removes queued messages that no longer match. Changing a subscription never removes queued
-    messages. Requires feature level 7. Older nodes ignore the field, so check
-    `BacklogChange.can_be_kept` first. Since 0.7.0.
+    """Makes nodes of 0.8.0 apply a new `events` or `filter` only to later messages, as newer ones do
+    by default.
     """
+    move_credentials: _builtins.bool
+    """Says that a new URL belongs to the same receiver. Otherwise, if its origin (scheme, host and
+    port) differs, the credentials that the request does not supply are removed, and the endpoint
+    gets a new signing secret. This field and the next three exist since 0.9.0.
+    """
+    delete_waiting: _builtins.bool
+    """Applies a tenant's new filters to its waiting messages, too, which deletes those that no longer
+    match. Changing a subscription never deletes messages.
+    """
+    drain: _builtins.bool
+    """A subscription that this change disables or removes still gets its waiting messages."""
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
         """1 to 1000 different tenants."""
@@ -5018,8 +5108,18 @@ class PatchTenantsRequest(_message.Message):
         quoted in backticks. A listed field is cleared if the tenant in the request does not set it. An
         empty mask updates every field that is set, merging maps and replacing lists. In that case, a
         subscription keeps its filter unless you give a new one, and is enabled unless you set
-        `disabled`. Without an etag, "http.drop_fields" and "http.hash_fields" are cleared only if they
-        are listed by those names.
+        `disabled`. "http.drop_fields", "http.hash_fields", "http.signing_secrets" and
+        "http.inherits_credentials" are cleared only if they are listed by those names, here or in
+        `remove`. A cleared subscription that has chosen events or a filter is kept, and disabled,
+        unless `remove` names it.
+        """
+
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths of what is meant to go, such as "http.url", "events" or "subscriptions.crm". Without
+        this, a change is refused if the tenant's messages would go to the destination's URL or with its
+        credentials in place of the tenant's own. So is a replacement of the tenant, of its `http` or
+        of its subscriptions that leaves out a URL, a protection or a customer's choice.
         """
 
     @_builtins.property
@@ -5037,11 +5137,15 @@ class PatchTenantsRequest(_message.Message):
         existing_only: _builtins.bool = ...,
         keep_shared_url: _builtins.bool = ...,
         later_events_only: _builtins.bool = ...,
+        move_credentials: _builtins.bool = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+        delete_waiting: _builtins.bool = ...,
+        drain: _builtins.bool = ...,
         places: _abc.Iterable[Global___TenantPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "existing_only", b"existing_only", "keep_shared_url", b"keep_shared_url", "later_events_only", b"later_events_only", "places", b"places", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "delete_waiting", b"delete_waiting", "destination", b"destination", "drain", b"drain", "existing_only", b"existing_only", "keep_shared_url", b"keep_shared_url", "later_events_only", b"later_events_only", "move_credentials", b"move_credentials", "places", b"places", "remove", b"remove", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5079,6 +5183,7 @@ class TenantPlace(_message.Message):
     REFUSED_FIELD_NUMBER: _builtins.int
     BACKLOG_END_MS_FIELD_NUMBER: _builtins.int
     OWNER_HASH_KEY_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     field: _builtins.str
@@ -5086,11 +5191,13 @@ class TenantPlace(_message.Message):
     checked_at: _builtins.int
     """On a route: the index in the meta group's log as of which its subscriptions were checked."""
     backlog_end_ms: _builtins.int
-    """With `later_events_only`: all of the tenant's waiting messages were stored before this time, in
-    ms since 1970. 0: none waits.
+    """All of the tenant's waiting messages were stored before this time, in ms since 1970, and are
+    spared from a new filter. 0: none is spared.
     """
     owner_hash_key: _builtins.str
     """For an additional endpoint: the stored `hash_key` of its tenant."""
+    step: Global___EndpointStep.ValueType
+    """What happens to the tenant's endpoint, beside the change of its fields."""
     @_builtins.property
     def refused(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Subscriptions that cannot be created or changed, each with the reason."""
@@ -5104,14 +5211,155 @@ class TenantPlace(_message.Message):
         refused: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         backlog_end_ms: _builtins.int = ...,
         owner_hash_key: _builtins.str = ...,
+        step: Global___EndpointStep.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "field", b"field", "owner_hash_key", b"owner_hash_key", "refused", b"refused"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "field", b"field", "owner_hash_key", b"owner_hash_key", "refused", b"refused", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___TenantPlace: _TypeAlias = TenantPlace  # noqa: Y015
+
+@_typing.final
+class CreateEndpointRequest(_message.Message):
+    """Request of CreateEndpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SOURCE_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    SUBSCRIPTION_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    AS_CUSTOMER_FIELD_NUMBER: _builtins.int
+    source: _builtins.str
+    """The source of a route."""
+    tenant: _builtins.str
+    """The tenant's name, without the number of an endpoint."""
+    destination: _builtins.str
+    """A target of that route with `by_subscription`."""
+    validate_only: _builtins.bool
+    """Dry run: validates the request and reports the differences."""
+    as_customer: _builtins.bool
+    """As in PatchTenantsRequest."""
+    @_builtins.property
+    def subscription(self) -> Global___Subscription:
+        """The endpoint's URL and credentials, and the events that it gets."""
+
+    def __init__(
+        self,
+        *,
+        source: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        destination: _builtins.str = ...,
+        subscription: Global___Subscription | None = ...,
+        validate_only: _builtins.bool = ...,
+        as_customer: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["subscription", b"subscription"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "source", b"source", "subscription", b"subscription", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateEndpointRequest: _TypeAlias = CreateEndpointRequest  # noqa: Y015
+
+@_typing.final
+class CreateEndpointResponse(_message.Message):
+    """Response of CreateEndpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """The endpoint's name at the destination, such as "acme" or "acme#2"."""
+    target: _builtins.str
+    """The name of its subscription, such as "hooks" or "hooks#2"."""
+    @_builtins.property
+    def change(self) -> Global___TenantChange:
+        """What has changed, with the endpoint's signing secret."""
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        target: _builtins.str = ...,
+        change: Global___TenantChange | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "target", b"target", "tenant", b"tenant"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateEndpointResponse: _TypeAlias = CreateEndpointResponse  # noqa: Y015
+
+@_typing.final
+class DeleteEndpointRequest(_message.Message):
+    """Request of DeleteEndpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DESTINATION_FIELD_NUMBER: _builtins.int
+    TENANT_FIELD_NUMBER: _builtins.int
+    ETAG_FIELD_NUMBER: _builtins.int
+    VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    AS_CUSTOMER_FIELD_NUMBER: _builtins.int
+    destination: _builtins.str
+    """The name of a destination."""
+    tenant: _builtins.str
+    """The endpoint's name there, such as "acme" or "acme#2"."""
+    etag: _builtins.str
+    """If set, it must be the etag of the endpoint's settings."""
+    validate_only: _builtins.bool
+    """Dry run: returns the counts without changing anything."""
+    as_customer: _builtins.bool
+    """As in PatchTenantsRequest. A customer cannot delete a URL or credentials that an operator set."""
+    def __init__(
+        self,
+        *,
+        destination: _builtins.str = ...,
+        tenant: _builtins.str = ...,
+        etag: _builtins.str = ...,
+        validate_only: _builtins.bool = ...,
+        as_customer: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "destination", b"destination", "etag", b"etag", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteEndpointRequest: _TypeAlias = DeleteEndpointRequest  # noqa: Y015
+
+@_typing.final
+class DeleteEndpointResponse(_message.Message):
+    """Response of DeleteEndpoint."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    DEAD_LETTERS_FIELD_NUMBER: _builtins.int
+    messages: _builtins.int
+    """Number of waiting messages deleted."""
+    dead_letters: _builtins.int
+    """Number of dead letters deleted."""
+    def __init__(
+        self,
+        *,
+        messages: _builtins.int = ...,
+        dead_letters: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dead_letters", b"dead_letters", "messages", b"messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeleteEndpointResponse: _TypeAlias = DeleteEndpointResponse  # noqa: Y015
 
 @_typing.final
 class PatchTenantsResponse(_message.Message):
@@ -5147,15 +5395,26 @@ class UpdateTenantsRequest(_message.Message):
     TENANTS_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     LATER_EVENTS_ONLY_FIELD_NUMBER: _builtins.int
+    MOVE_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    DELETE_WAITING_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     validate_only: _builtins.bool
     """Dry run: validates the request and reports the differences."""
     later_events_only: _builtins.bool
     """As in PatchTenantsRequest. Since 0.7.0."""
+    move_credentials: _builtins.bool
+    """As in PatchTenantsRequest. This field and the next two exist since 0.9.0."""
+    delete_waiting: _builtins.bool
+    """As in PatchTenantsRequest."""
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
         """1 to 1000 different tenants, each of at most 32 KiB."""
+
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in PatchTenantsRequest."""
 
     def __init__(
         self,
@@ -5164,10 +5423,13 @@ class UpdateTenantsRequest(_message.Message):
         tenants: _abc.Iterable[Global___Tenant] | None = ...,
         validate_only: _builtins.bool = ...,
         later_events_only: _builtins.bool = ...,
+        move_credentials: _builtins.bool = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+        delete_waiting: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "later_events_only", b"later_events_only", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_waiting", b"delete_waiting", "destination", b"destination", "later_events_only", b"later_events_only", "move_credentials", b"move_credentials", "remove", b"remove", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5230,6 +5492,8 @@ class TenantChange(_message.Message):
     SIGNING_SECRETS_FIELD_NUMBER: _builtins.int
     BACKLOG_FIELD_NUMBER: _builtins.int
     SETTING_WARNINGS_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
+    DISCONNECTED_FIELD_NUMBER: _builtins.int
     created: _builtins.bool
     """The tenant had no settings before."""
     etag: _builtins.str
@@ -5246,7 +5510,7 @@ class TenantChange(_message.Message):
 
     @_builtins.property
     def signing_secrets(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """The signing secret generated for each new customer URL, keyed by destination name, or by
+        """The signing secret generated for each URL with a new origin, keyed by destination name, or by
         subscription name on a route. The customer cannot retrieve it again. Empty with
         `validate_only`. Since 0.6.0.
         """
@@ -5263,6 +5527,14 @@ class TenantChange(_message.Message):
         the first 8 eligible tenants in a request are checked. Since 0.7.0.
         """
 
+    @_builtins.property
+    def connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The subscriptions that were enabled. This field and the next exist since 0.9.0."""
+
+    @_builtins.property
+    def disconnected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The subscriptions that were enabled before, and are now disabled or removed."""
+
     def __init__(
         self,
         *,
@@ -5273,10 +5545,12 @@ class TenantChange(_message.Message):
         signing_secrets: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         backlog: Global___BacklogChange | None = ...,
         setting_warnings: _abc.Iterable[_warnings_pb2.SettingWarning] | None = ...,
+        connected: _abc.Iterable[_builtins.str] | None = ...,
+        disconnected: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "created", b"created", "differences", b"differences", "etag", b"etag", "setting_warnings", b"setting_warnings", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog", b"backlog", "connected", b"connected", "created", b"created", "differences", b"differences", "disconnected", b"disconnected", "etag", b"etag", "setting_warnings", b"setting_warnings", "signing_secrets", b"signing_secrets", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -5304,8 +5578,8 @@ class BacklogChange(_message.Message):
     incomplete: _builtins.bool
     """True if some shards did not respond. Their messages are not counted."""
     can_be_kept: _builtins.bool
-    """True if `later_events_only` would preserve these messages. That is not possible below feature
-    level 7, or if a mapping's filter removes them.
+    """True if these messages are removed only with `delete_waiting`. False if a mapping's filter
+    removes them.
     """
     def __init__(
         self,
@@ -5335,6 +5609,7 @@ class DeleteTenantsRequest(_message.Message):
     DELETE_FIELD_RULES_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     PURGE_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     delete_field_rules: _builtins.bool
@@ -5355,6 +5630,12 @@ class DeleteTenantsRequest(_message.Message):
     def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 1000 different tenants."""
 
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With "http", the tenants' messages may go to the destination's URL and with its credentials in
+        place of their own, both waiting and later ones. Since 0.9.0.
+        """
+
     def __init__(
         self,
         *,
@@ -5363,10 +5644,11 @@ class DeleteTenantsRequest(_message.Message):
         delete_field_rules: _builtins.bool = ...,
         validate_only: _builtins.bool = ...,
         purge: _builtins.bool = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_field_rules", b"delete_field_rules", "destination", b"destination", "purge", b"purge", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delete_field_rules", b"delete_field_rules", "destination", b"destination", "purge", b"purge", "remove", b"remove", "tenants", b"tenants", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -255,6 +255,16 @@ class AdminServiceStub:
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsRequest.SerializeToString,
                 response_deserializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsResponse.FromString,
                 _registered_method=True)
+        self.CreateEndpoint = channel.unary_unary(
+                '/spillway.v1.AdminService/CreateEndpoint',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.CreateEndpointRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.CreateEndpointResponse.FromString,
+                _registered_method=True)
+        self.DeleteEndpoint = channel.unary_unary(
+                '/spillway.v1.AdminService/DeleteEndpoint',
+                request_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteEndpointRequest.SerializeToString,
+                response_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteEndpointResponse.FromString,
+                _registered_method=True)
         self.DeleteTenants = channel.unary_unary(
                 '/spillway.v1.AdminService/DeleteTenants',
                 request_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteTenantsRequest.SerializeToString,
@@ -828,9 +838,28 @@ class AdminServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CreateEndpoint(self, request, context):
+        """Subscribes a tenant to a target with a new endpoint, under the lowest number that is free. It
+        never changes an existing endpoint, and returns ALREADY_EXISTS if no number is free. A repeated
+        call creates another endpoint. This call and the next need feature level 9.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteEndpoint(self, request, context):
+        """Deletes an endpoint's subscriptions, URL, credentials and choice of events, its waiting messages
+        and its dead letters. Limits, field rules and consent categories stay. After an error, repeat
+        the call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def DeleteTenants(self, request, context):
-        """Removes the settings of tenants. Their messages stay unless the request purges them, and follow
-        the destination's settings. The response warns if those expose them.
+        """Removes the settings of tenants. Their messages stay unless the request purges them. Returns
+        INVALID_ARGUMENT if those would then go to the destination's URL or with its credentials,
+        unless `remove` allows that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1413,6 +1442,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.UpdateTenants,
                     request_deserializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsRequest.FromString,
                     response_serializer=spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsResponse.SerializeToString,
+            ),
+            'CreateEndpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateEndpoint,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.CreateEndpointRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.CreateEndpointResponse.SerializeToString,
+            ),
+            'DeleteEndpoint': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteEndpoint,
+                    request_deserializer=spillway_dot_v1_dot_admin__service__pb2.DeleteEndpointRequest.FromString,
+                    response_serializer=spillway_dot_v1_dot_admin__service__pb2.DeleteEndpointResponse.SerializeToString,
             ),
             'DeleteTenants': grpc.unary_unary_rpc_method_handler(
                     servicer.DeleteTenants,
@@ -2733,6 +2772,60 @@ class AdminService:
             '/spillway.v1.AdminService/UpdateTenants',
             spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsRequest.SerializeToString,
             spillway_dot_v1_dot_admin__service__pb2.UpdateTenantsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateEndpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/CreateEndpoint',
+            spillway_dot_v1_dot_admin__service__pb2.CreateEndpointRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.CreateEndpointResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteEndpoint(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/spillway.v1.AdminService/DeleteEndpoint',
+            spillway_dot_v1_dot_admin__service__pb2.DeleteEndpointRequest.SerializeToString,
+            spillway_dot_v1_dot_admin__service__pb2.DeleteEndpointResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -212,9 +212,20 @@ class AdminServiceStub:
     retry the call. Returns NOT_FOUND if the destination does not exist. This call and the next six
     exist since 0.4.0.
     """
+    CreateEndpoint: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.CreateEndpointRequest, _admin_service_pb2.CreateEndpointResponse]
+    """Subscribes a tenant to a target with a new endpoint, under the lowest number that is free. It
+    never changes an existing endpoint, and returns ALREADY_EXISTS if no number is free. A repeated
+    call creates another endpoint. This call and the next need feature level 9.
+    """
+    DeleteEndpoint: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteEndpointRequest, _admin_service_pb2.DeleteEndpointResponse]
+    """Deletes an endpoint's subscriptions, URL, credentials and choice of events, its waiting messages
+    and its dead letters. Limits, field rules and consent categories stay. After an error, repeat
+    the call.
+    """
     DeleteTenants: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteTenantsRequest, _admin_service_pb2.DeleteTenantsResponse]
-    """Removes the settings of tenants. Their messages stay unless the request purges them, and follow
-    the destination's settings. The response warns if those expose them.
+    """Removes the settings of tenants. Their messages stay unless the request purges them. Returns
+    INVALID_ARGUMENT if those would then go to the destination's URL or with its credentials,
+    unless `remove` allows that.
     """
     GetTenant: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetTenantRequest, _admin_service_pb2.GetTenantResponse]
     """Returns the settings of one tenant, with its secrets."""
@@ -561,9 +572,20 @@ class AdminServiceAsyncStub(AdminServiceStub):
     retry the call. Returns NOT_FOUND if the destination does not exist. This call and the next six
     exist since 0.4.0.
     """
+    CreateEndpoint: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.CreateEndpointRequest, _admin_service_pb2.CreateEndpointResponse]  # type: ignore[assignment]
+    """Subscribes a tenant to a target with a new endpoint, under the lowest number that is free. It
+    never changes an existing endpoint, and returns ALREADY_EXISTS if no number is free. A repeated
+    call creates another endpoint. This call and the next need feature level 9.
+    """
+    DeleteEndpoint: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteEndpointRequest, _admin_service_pb2.DeleteEndpointResponse]  # type: ignore[assignment]
+    """Deletes an endpoint's subscriptions, URL, credentials and choice of events, its waiting messages
+    and its dead letters. Limits, field rules and consent categories stay. After an error, repeat
+    the call.
+    """
     DeleteTenants: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.DeleteTenantsRequest, _admin_service_pb2.DeleteTenantsResponse]  # type: ignore[assignment]
-    """Removes the settings of tenants. Their messages stay unless the request purges them, and follow
-    the destination's settings. The response warns if those expose them.
+    """Removes the settings of tenants. Their messages stay unless the request purges them. Returns
+    INVALID_ARGUMENT if those would then go to the destination's URL or with its credentials,
+    unless `remove` allows that.
     """
     GetTenant: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetTenantRequest, _admin_service_pb2.GetTenantResponse]  # type: ignore[assignment]
     """Returns the settings of one tenant, with its secrets."""
@@ -1149,13 +1171,36 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
+    def CreateEndpoint(
+        self,
+        request: _admin_service_pb2.CreateEndpointRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.CreateEndpointResponse, _abc.Awaitable[_admin_service_pb2.CreateEndpointResponse]]:
+        """Subscribes a tenant to a target with a new endpoint, under the lowest number that is free. It
+        never changes an existing endpoint, and returns ALREADY_EXISTS if no number is free. A repeated
+        call creates another endpoint. This call and the next need feature level 9.
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteEndpoint(
+        self,
+        request: _admin_service_pb2.DeleteEndpointRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_service_pb2.DeleteEndpointResponse, _abc.Awaitable[_admin_service_pb2.DeleteEndpointResponse]]:
+        """Deletes an endpoint's subscriptions, URL, credentials and choice of events, its waiting messages
+        and its dead letters. Limits, field rules and consent categories stay. After an error, repeat
+        the call.
+        """
+
+    @_abc_1.abstractmethod
     def DeleteTenants(
         self,
         request: _admin_service_pb2.DeleteTenantsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.DeleteTenantsResponse, _abc.Awaitable[_admin_service_pb2.DeleteTenantsResponse]]:
-        """Removes the settings of tenants. Their messages stay unless the request purges them, and follow
-        the destination's settings. The response warns if those expose them.
+        """Removes the settings of tenants. Their messages stay unless the request purges them. Returns
+        INVALID_ARGUMENT if those would then go to the destination's URL or with its credentials,
+        unless `remove` allows that.
         """
 
     @_abc_1.abstractmethod

@@ -127,6 +127,9 @@ class Endpoint(_message.Message):
     HASH_KEY_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     IMPORTED_FROM_FIELD_NUMBER: _builtins.int
+    INHERITS_CREDENTIALS_FIELD_NUMBER: _builtins.int
+    CREDENTIALS_GENERATION_FIELD_NUMBER: _builtins.int
+    NEEDS_GRANT_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """The tenant's URL."""
     plan_digest: _builtins.str
@@ -146,6 +149,17 @@ class Endpoint(_message.Message):
     imported_from: _builtins.str
     """The endpoint's id at the service that it came from, such as "svix:ep_1srOrx", in up to 255
     bytes. By it, `spillway import` finds the endpoint again. Since 0.8.0.
+    """
+    inherits_credentials: _builtins.bool
+    """The operator's grant: the tenant's own URL and token URL get the destination's credentials,
+    although their origin is not the destination's. A customer cannot set it. It stays until it is
+    removed by name, or the origin changes. This field and the next two exist since 0.9.0.
+    """
+    credentials_generation: _builtins.int
+    """Output only: the destination's `credentials_generation` for which the credentials were given."""
+    needs_grant: _builtins.bool
+    """Only leases have this field, and no request can set it. If it is false, a URL or token URL that
+    an operator set has the grant, as all had before 0.9.0.
     """
     @_builtins.property
     def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -184,8 +198,8 @@ class Endpoint(_message.Message):
 
     @_builtins.property
     def mapping(self) -> Global___HttpMapping:
-        """The tenant's expressions. Each one that is set replaces the destination's. A customer can
-        neither set nor read them. Since 0.5.0.
+        """The tenant's expressions. Each one that is set replaces the destination's, except that an
+        event must pass both filters. A customer can neither set nor read them. Since 0.5.0.
         """
 
     @_builtins.property
@@ -229,10 +243,13 @@ class Endpoint(_message.Message):
         hash_key: _builtins.str = ...,
         description: _builtins.str = ...,
         imported_from: _builtins.str = ...,
+        inherits_credentials: _builtins.bool = ...,
+        credentials_generation: _builtins.int = ...,
+        needs_grant: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "mapping", b"mapping", "oauth2", b"oauth2", "tls", b"tls"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "description", b"description", "drop_fields", b"drop_fields", "hash_fields", b"hash_fields", "hash_key", b"hash_key", "headers", b"headers", "imported_from", b"imported_from", "mapping", b"mapping", "oauth2", b"oauth2", "plan_digest", b"plan_digest", "plan_tenant", b"plan_tenant", "secrets", b"secrets", "set_by_customer", b"set_by_customer", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "tls", b"tls", "url", b"url", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aws", b"aws", "credentials_generation", b"credentials_generation", "description", b"description", "drop_fields", b"drop_fields", "hash_fields", b"hash_fields", "hash_key", b"hash_key", "headers", b"headers", "imported_from", b"imported_from", "inherits_credentials", b"inherits_credentials", "mapping", b"mapping", "needs_grant", b"needs_grant", "oauth2", b"oauth2", "plan_digest", b"plan_digest", "plan_tenant", b"plan_tenant", "secrets", b"secrets", "set_by_customer", b"set_by_customer", "signing_secret_ends", b"signing_secret_ends", "signing_secrets", b"signing_secrets", "tls", b"tls", "url", b"url", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,13 +1,10 @@
-"""Keeps a tenant's waiting messages when its filter is changed for later messages only. Pure.
+"""Keeps a tenant's waiting messages when its filter is changed. Pure.
 
 The filter that is replaced stays in the tenant's settings, with a time before which all waiting
 messages were stored. A message is delivered if the present filter accepts it, or if an earlier
-filter does whose `end_ms` is after the message was stored. So such a change can never remove a
-message, however many changes follow and whatever the clocks of the shards say. If the clocks
+filter does whose `end_ms` is after the message was stored. So a change never deletes a
+waiting message, whatever the clocks of the shards say. If the clocks
 differ, it only takes effect a little later.
-
-The request's field for this is `later_events_only`. Nodes before 0.7.0 do not know it, and ignore
-it. Newer ones refuse it below its feature level.
 """
 
 from __future__ import annotations
@@ -16,6 +13,9 @@ from spillway.broker.core.tenant_settings import EarlierFilter, TenantSettings
 
 # Only this many earlier filters are kept, because each may run for every waiting message.
 EARLIER_MAX = 4
+# Takes the place of the filters beyond that number. It is no valid filter, so a message that no
+# other one accepts becomes a dead letter: it may have been wanted, or withheld.
+FORGOTTEN = "(forgotten)"
 
 
 def earlier_filters(
@@ -28,8 +28,10 @@ def earlier_filters(
     # No message needs protection, or the new filter is empty and takes everything anyway.
     if not (backlog_end_ms and new_filter):
         return ()
-    filters = [*old.earlier, EarlierFilter(backlog_end_ms, old.filter)]
-    # The two oldest become one that takes everything: to deliver too much is the lesser harm.
+    # A filter that comes up again covers its earlier time, too.
+    filters = [earlier for earlier in old.earlier if earlier.filter != old.filter]
+    end_ms = max([backlog_end_ms, *(earlier.end_ms for earlier in old.earlier)])
+    filters.append(EarlierFilter(end_ms, old.filter))
     if len(filters) > EARLIER_MAX:
-        filters[:2] = [EarlierFilter(max(earlier.end_ms for earlier in filters[:2]), "")]
+        filters[:2] = [EarlierFilter(max(earlier.end_ms for earlier in filters[:2]), FORGOTTEN)]
     return tuple(filters)

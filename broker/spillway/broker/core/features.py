@@ -167,6 +167,8 @@ EVICTIONS = 9  # `Notes.evicted` in entries of shards, and rows of counters of v
 SELECTORS = 9  # older leaders would ignore `reason` and `held_only`, and act on everything
 CUSTOMER_ERASURES = 9  # older nodes would ignore `by_customer`, and erase in one source
 ARCHIVES = 9  # the meta group's command `PutArchive`, and its rows
+# `must_not_exist`, and the steps of endpoints, which older leaders would ignore.
+ENDPOINT_STEPS = 9
 SEARCHES = 5  # older leaders do not know SearchMessages
 
 

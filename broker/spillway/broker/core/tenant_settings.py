@@ -23,6 +23,8 @@ SOME, URLS, CREDENTIALS, LIMITS, STORAGE_QUOTAS, AGES, MAPPINGS, CONSENT, FIELD_
     1 << bit for bit in range(9)
 )
 ALL_TRAITS = 2 * FIELD_RULES - 1
+# The `disabled_reason` of a tenant whose subscription was turned off.
+DISCONNECTED = "it is disconnected"
 
 
 class Subscription(

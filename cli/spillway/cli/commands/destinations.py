@@ -31,6 +31,7 @@ from spillway.cli.options.shared import (
     FieldFiles,
     Fields,
     Format,
+    MoveCredentials,
     Output,
     Remove,
     Yes,
@@ -351,6 +352,7 @@ async def apply(
     fields: Fields = None,
     field_files: FieldFiles = None,
     remove: Remove = None,
+    move_credentials: MoveCredentials = False,
     create: Annotated[
         bool, typer.Option("--create", help="Fail if the destination exists.")
     ] = False,
@@ -367,7 +369,9 @@ async def apply(
     defaults. If any destination is rejected, nothing is changed.
 
     A change that would remove a protection, such as a field rule or a signing secret, is rejected
-    unless you give that setting an empty value, or name it with --remove.
+    unless you give that setting an empty value, or name it with --remove. If the URL gets another
+    scheme, host or port, pass --move-credentials or --remove credentials to say whether the
+    credentials of the destination and its tenants go along.
 
     If you apply a recipe again, your own changes are kept, and so are the values of placeholders
     that you omit."""
@@ -382,7 +386,8 @@ async def apply(
     def changed(old: Destination) -> Destination:
         from spillway.client.files.field_texts import with_texts
 
-        return _changed(with_texts(old, texts_by_path), policy, http)
+        new = _changed(with_texts(old, texts_by_path), policy, http)
+        return dataclasses.replace(new, move_credentials=move_credentials)
 
     if file is not None:
         if name is not None or recipe is not None or policy or http or texts_by_path:
@@ -391,7 +396,7 @@ async def apply(
             )
         if create:
             raise typer.BadParameter("needs a name or --recipe", param_hint="--create")
-        await apply_file(file, placeholders, removed, dry_run, output, connection)
+        await apply_file(file, placeholders, removed, move_credentials, dry_run, output, connection)
     elif recipe is not None:
         found = _recipe(recipe)
         # A recipe needs a value for each placeholder, and --url or --url-per-tenant already says

@@ -38,6 +38,7 @@ async def apply_file(
     path: Path,
     blanks: Mapping[str, str],
     remove: Sequence[str],
+    move_credentials: bool,
     dry_run: bool,
     output: Output,
     connection: Connection,
@@ -56,6 +57,11 @@ async def apply_file(
             )
             emptied = emptied_in_file(path, "destination", tables) if wanted else {}
         removals = {one.name: [*remove, *emptied.get(one.name, ())] for one in wanted.values()}
+        if move_credentials:
+            wanted = {
+                place: dataclasses.replace(one, move_credentials=True)
+                for place, one in wanted.items()
+            }
         file = _File(path, wanted, removals)
 
         done: list[dict[str, Any]] = []

@@ -14,10 +14,10 @@ import shutil
 import sys
 import tempfile
 from collections import defaultdict, deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
 from contextlib import aclosing, contextmanager, nullcontext
 from pathlib import Path
-from typing import IO
+from typing import IO, TypedDict
 
 from spillway.cli.frame.signals import interruptible
 from spillway.cli.input.tenant_file import Entry, tenants_in
@@ -37,6 +37,14 @@ _COPY_IN_MEMORY_BYTES_MAX = 64 << 20  # the copy of a larger file goes to disk
 _FIELD = re.compile(r'tenants\[(\d+)\]\.?(?:policy\.)?(subscriptions\[(".*?")\](?:\.|$))?')
 
 
+class ChangeOptions(TypedDict):
+    """Keywords that `update_tenants` and `patch_tenants` share."""
+
+    remove: Sequence[str]
+    move_credentials: bool
+    later_events_only: bool
+
+
 async def apply_file(
     admin: Admin,
     destination: str,
@@ -44,13 +52,13 @@ async def apply_file(
     delimiter: str,
     merge: bool | None,
     dry_run: bool,
-    later_only: bool = False,
+    options: ChangeOptions,
 ) -> AsyncIterator[TenantChange]:
     """Has the broker check the whole file first, so that an error at its end leaves nothing half
     done.
 
     If `merge` is None, rows with one subscription are merged, and whole tenants are replaced."""
-    sender = _Sender(admin, destination, merge, later_only)
+    sender = _Sender(admin, destination, merge, options)
     try:
         with _copy_of(path) as file:
             if not dry_run:
@@ -95,12 +103,12 @@ class _Sender:
     """Sends the tenants of a file to one destination, in chunks."""
 
     def __init__(
-        self, admin: Admin, destination: str, merge: bool | None, later_only: bool
+        self, admin: Admin, destination: str, merge: bool | None, options: ChangeOptions
     ) -> None:
         self._admin = admin
         self._destination = destination
         self._merge = merge
-        self._later_only = later_only
+        self._options = options
         self._count: int | None = None  # of the file's tenants, once it has been read
 
     async def send(
@@ -144,8 +152,8 @@ class _Sender:
                             self._destination,
                             tenants,
                             dry_run=dry_run,
-                            later_events_only=self._later_only,
                             timeout=CALL_SECONDS,
+                            **self._options,
                         )
                         if mask is None
                         else self._admin.patch_tenants(
@@ -153,8 +161,8 @@ class _Sender:
                             tenants,
                             mask,
                             dry_run=dry_run,
-                            later_events_only=self._later_only,
                             timeout=CALL_SECONDS,
+                            **self._options,
                         )
                     )
                 )

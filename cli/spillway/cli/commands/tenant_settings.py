@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from spillway.cli.frame.running import admin_of, ask_yes_no, command, confirm_or_exit, connect
+from spillway.cli.frame.running import admin_of, ask_yes_no, command, confirm_or_exit
 from spillway.cli.input.named_values import check_one_stdin, field_texts, named_values
 from spillway.cli.options.shared import (
     CONNECTION_OPTIONS,
@@ -28,7 +28,9 @@ from spillway.cli.options.shared import (
     FieldFiles,
     Fields,
     Format,
+    MoveCredentials,
     Output,
+    Remove,
     ValueFiles,
     Yes,
     chosen_events,
@@ -38,14 +40,14 @@ from spillway.cli.output.new_secrets import new_secrets
 from spillway.cli.output.printing import JsonList, emit, line_of, print_done, remark, say
 
 if TYPE_CHECKING:
-    from spillway.client import Admin, Client, Tenant, TenantChange
+    from spillway.cli.commands.tenant_files import ChangeOptions
+    from spillway.client import Admin, DeletedEndpoint, Tenant, TenantChange
 
 app = typer.Typer()
 DestinationOrRoute = Annotated[
     str, typer.Argument(help="The destination, or the source of a route.", metavar="DESTINATION")
 ]
 PURGE_SECONDS = 600.0  # for the backlogs of up to 1,000 tenants
-PATCHES_LEVEL = 5  # the feature level from which a cluster changes single fields of tenants
 SHOWN_MAX = 100  # how many changed tenants, and how many warnings, are printed; -o json has all
 
 
@@ -100,7 +102,10 @@ async def apply(
     url: Annotated[
         str | None,
         typer.Option(
-            help="Send the tenant's messages to this URL; '' reverts to the destination's URL."
+            help=(
+                "Send the tenant's messages to this URL. To revert to the destination's URL, pass "
+                "'' and --remove http.url."
+            )
         ),
     ] = None,
     value: Annotated[
@@ -153,14 +158,15 @@ async def apply(
     later_only: Annotated[
         bool,
         typer.Option(
-            "--later-events-only",
+            "--later-events-only/--delete-waiting",
             help=(
-                "Apply a new filter or event selection only to future messages. Without this "
-                "option, queued messages that no longer match are deleted; --dry-run shows how "
-                "many."
+                "Apply a new filter or event selection only to later messages, or also delete the "
+                "queued ones that no longer match; --dry-run shows how many."
             ),
         ),
-    ] = False,
+    ] = True,
+    move_credentials: MoveCredentials = False,
+    remove: Remove = None,
     disabled: Annotated[
         bool | None,
         typer.Option("--disable/--enable", help="Stop or resume the tenant's deliveries."),
@@ -184,12 +190,13 @@ async def apply(
     current values.
 
     With --file, the settings of each tenant in the file are replaced entirely, unless they are
-    merged (see --merge). Other tenants are not affected. If the file has an error, nothing is
-    changed.
+    merged (see --merge). Other tenants are not affected. Nothing is changed if the file has an
+    error, or if it leaves out a URL, a protection or a customer's choice that --remove does not
+    name.
 
     If DESTINATION is the source of a route, the file contains subscriptions. See
     docs/reference/tenant-settings.md for the keys."""
-    from spillway.cli.commands.tenant_files import apply_file
+    from spillway.cli.commands.tenant_files import ChangeOptions, apply_file
     from spillway.client import Endpoint, Tenant
     from spillway.client.files.field_texts import update_mask, with_texts
 
@@ -253,14 +260,16 @@ async def apply(
             "is only for a weight, limit or retention, as in --with limit.messages_per_second=50",
             param_hint="--customer",
         )
-    async with connect(connection) as client:
-        admin = client.admin
+    options = ChangeOptions(
+        remove=remove or (), move_credentials=move_credentials, later_events_only=later_only
+    )
+    async with admin_of(connection) as admin:
         if file is not None:
-            changes = apply_file(admin, destination, file, delimiter, merge, dry_run, later_only)
+            changes = apply_file(admin, destination, file, delimiter, merge, dry_run, options)
         elif by_customer:
             changes = _apply_to_sources(admin, destination, settings, paths, dry_run)
         else:
-            changes = _apply_one(client, destination, settings, paths, dry_run, later_only)
+            changes = _apply_one(admin, destination, settings, paths, dry_run, options)
         await _report(changes, dry_run, output)
 
 
@@ -274,40 +283,18 @@ async def _apply_to_sources(
 
 
 async def _apply_one(
-    client: Client,
+    admin: Admin,
     destination: str,
     given: Tenant,
     mask: list[str],
     dry_run: bool,
-    later_only: bool,
+    options: ChangeOptions,
 ) -> AsyncIterator[TenantChange]:
     """Changes the fields in `mask` of one tenant, and yields that change."""
-    from spillway.client import Conflict, Endpoint, InvalidArgument, Tenant
+    from spillway.client import Conflict, InvalidArgument
 
-    admin = client.admin
     try:
-        needs_patch = (
-            given.etag or later_only or not {"http.url", "filter", "disabled"}.issuperset(mask)
-        )
-        if needs_patch or await client.cluster.feature_level() >= PATCHES_LEVEL:
-            changes = await admin.patch_tenants(
-                destination, [given], mask, dry_run=dry_run, later_events_only=later_only
-            )
-            yield changes[0]
-            return
-        # An older cluster cannot patch, so the whole tenant is read, changed and written back.
-        old = await admin.get_tenant(destination, given.name) or Tenant(given.name)
-        new = dataclasses.replace(
-            old, **{name: getattr(given, name) for name in mask if name != "http.url"}
-        )
-        if "http.url" in mask:
-            new = dataclasses.replace(
-                new,
-                http=dataclasses.replace(
-                    old.http or Endpoint(), url=given.http.url if given.http else ""
-                ),
-            )
-        yield (await admin.update_tenants(destination, [new], dry_run=dry_run))[0]
+        yield (await admin.patch_tenants(destination, [given], mask, dry_run=dry_run, **options))[0]
     except InvalidArgument as error:
         raise InvalidArgument(error.field.removeprefix("tenants[0]."), error.description) from None
     except Conflict as error:
@@ -416,14 +403,16 @@ async def delete(
     purge: Annotated[
         bool, typer.Option("--purge", help="First delete the tenants' waiting messages.")
     ] = False,
+    remove: Remove = None,
     yes: Yes = False,
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
     """Deletes tenant settings.
 
-    The tenants' messages stay queued, and are sent to the destination's URL if it has one. The
-    command warns of that, and --purge prevents it. A tenant with field rules needs
+    The tenants' messages stay queued, unless you --purge them. If they or later ones would go to
+    the destination's URL or with its credentials in place of the tenant's own, the command needs
+    --remove http. A tenant with field rules needs
     --delete-field-rules. If DESTINATION is the source of a route, this removes all of the tenants'
     subscriptions."""
     if bool(tenants) == every:
@@ -451,7 +440,10 @@ async def delete(
         # The client would log the warnings that were printed above.
         logging.getLogger("spillway.client.admin").setLevel(logging.ERROR)
         delete_some = partial(
-            admin.delete_tenants, destination, delete_field_rules=delete_field_rules
+            admin.delete_tenants,
+            destination,
+            delete_field_rules=delete_field_rules,
+            remove=remove or (),
         )
         count = 0
         if to_purge:
@@ -465,3 +457,38 @@ async def delete(
             tenants=count,
             warnings=[backlog.warning for backlog in exposed if backlog.tenant not in to_purge],
         )
+
+
+@command(app, examples=("spillway tenant delete-endpoint hooks 'acme#2' --yes",))
+async def delete_endpoint(
+    admin: Admin,
+    destination: Annotated[str, typer.Argument(help="The destination.", metavar="DESTINATION")],
+    tenant: Annotated[
+        str, typer.Argument(help="The tenant; acme#2 is its second endpoint.", metavar="TENANT")
+    ],
+    yes: Yes = False,
+    output: Format = Output.TABLE,
+) -> None:
+    """Deletes an endpoint with its subscriptions, waiting messages and dead letters.
+
+    The tenant's limits and field rules stay. Its later messages never go to the destination's
+    URL."""
+    found = await admin.delete_endpoint(destination, tenant, dry_run=True)
+    confirm_or_exit(
+        f"delete the endpoint of {tenant!r} at {destination!r}, with {_counted(found)}?", yes
+    )
+    deleted = await admin.delete_endpoint(destination, tenant, timeout=PURGE_SECONDS)
+    print_done(
+        f"deleted the endpoint, with {_counted(deleted)}",
+        output,
+        destination=destination,
+        tenant=tenant,
+        **dataclasses.asdict(deleted),
+    )
+
+
+def _counted(deleted: DeletedEndpoint) -> str:
+    return (
+        f"{plural(deleted.messages, 'waiting message')} and "
+        f"{plural(deleted.dead_letters, 'dead letter')}"
+    )

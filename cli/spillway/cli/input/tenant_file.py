@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import IO, Any, NamedTuple, cast
 
 from spillway.cli.input.csv_rows import rows
@@ -75,7 +76,12 @@ def tenants_in(file: IO[bytes], delimiter: str = "") -> Iterator[Entry]:
             raise InvalidArgument(f"{where}: name", f"{tenant.name!r} appears twice")
         whole_tenants.add(tenant.name)
         mask = () if tenant.subscriptions else tuple(sorted(_paths(table)))
-        yield Entry(where, tenant, mask, rows={})
+        listed = table.get("subscriptions")
+        subscriptions = {
+            target: _as_stated(one, listed.get(target) if isinstance(listed, dict) else None)
+            for target, one in tenant.subscriptions.items()
+        }
+        yield Entry(where, replace(tenant, subscriptions=subscriptions), mask, rows={})
     yield from gathered.values()
 
 
@@ -96,8 +102,17 @@ def _gather(
             f"endpoint, use the target '{target}#2'",
         )
     # The mapping is declared read-only, but this tenant was made above and is not yet yielded.
-    cast(dict[str, Subscription], entry.tenant.subscriptions)[target] = subscription
+    cast(dict[str, Subscription], entry.tenant.subscriptions)[target] = _as_stated(
+        subscription, table
+    )
     entry.rows[target] = where
+
+
+def _as_stated(subscription: Subscription, table: object) -> Subscription:
+    """Returns a subscription that a merge enables only if its table says so. Its customer may have
+    disconnected it since the file was written."""
+    is_stated = isinstance(table, dict) and "disabled" in table
+    return replace(subscription, keep_disabled=not is_stated)
 
 
 def _paths(table: dict[str, Any], above: str = "") -> Iterator[str]:

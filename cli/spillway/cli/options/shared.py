@@ -98,6 +98,16 @@ FieldFiles = Annotated[
         help=("Like --with, but read the value from a file; - is standard input. Repeatable."),
     ),
 ]
+MoveCredentials = Annotated[
+    bool,
+    typer.Option(
+        "--move-credentials",
+        help=(
+            "The same receiver has moved to the new URL, so its credentials and signing "
+            "secrets go along. Otherwise they do not follow to another scheme, host or port."
+        ),
+    ),
+]
 Remove = Annotated[
     list[str] | None,
     typer.Option(

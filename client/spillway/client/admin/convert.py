@@ -191,6 +191,7 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
     if isinstance(destination, str):
         return pb.Destination(name=destination)
     out = pb.Destination(name=destination.name, etag=destination.etag)
+    out.move_credentials = destination.move_credentials
     _fields_to_pb("destination.policy", "DeliveryPolicy", destination.policy, out.policy)
     if destination.http is not None:
         _fields_to_pb("destination.http", "HttpTarget", destination.http, out.http)
@@ -200,9 +201,8 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
 def ignored(sent: pb.Destination, stored: pb.Destination) -> list[str]:
     """Returns warnings about fields that are missing in what was stored, because the node is too
     old to know them."""
-    # Nodes drop the end times of signing secrets that no longer exist, so the lack of that field
-    # says nothing about the node's version.
-    known = {*given(stored.http), "signing_secret_ends"}
+    # Nodes write these two fields themselves, so their lack says nothing about the node's version.
+    known = {*given(stored.http), "signing_secret_ends", "credentials_generation"}
     fields = [f"http.{field}" for field in given(sent.http) if field not in known]
     fields += [
         f"http.{path}"
@@ -378,6 +378,7 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
         raise InvalidArgument(
             path, "name, filter and etag must be text that UTF-8 can encode, and disabled a bool"
         ) from None
+    out.must_not_exist = bool(tenant.must_not_exist)
     _names_to_pb(f"{path}.events", tenant.events, out.events)
     _names_to_pb(f"{path}.consent_categories", tenant.consent_categories, out.consent_categories)
     if tenant.http is not None:
@@ -411,9 +412,11 @@ def _subscription_to_pb(path: str, target: str, subscription: Subscription, out:
     try:
         encoded = out.subscriptions[target]
         encoded.filter, encoded.disabled = subscription.filter, subscription.disabled
+        encoded.etag, encoded.must_not_exist = subscription.etag, subscription.must_not_exist
+        encoded.keep_disabled = subscription.keep_disabled
     except (TypeError, ValueError):
         raise InvalidArgument(
-            path, "target and filter must be text that UTF-8 can encode, and disabled a bool"
+            path, "target, filter and etag must be text that UTF-8 can encode, and disabled a bool"
         ) from None
     _names_to_pb(f"{path}.events", subscription.events, encoded.events)
     if subscription.http is not None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from itertools import islice
 from secrets import randbits
@@ -37,6 +37,7 @@ from spillway.client.admin.convert import (
 )
 from spillway.client.endpoints import Endpoint
 from spillway.client.errors import (
+    AlreadyExists,
     Conflict,
     DestinationNotFound,
     InvalidArgument,
@@ -48,6 +49,7 @@ from spillway.client.errors import (
 from spillway.client.model import (
     Attempt,
     BacklogChange,
+    DeletedEndpoint,
     DeliveryCount,
     ExposedBacklog,
     History,
@@ -86,31 +88,44 @@ class TenantCalls(Calls):
         tenants: Iterable[Tenant],
         *,
         dry_run: bool = False,
-        later_events_only: bool = False,
+        remove: Iterable[str] = (),
+        move_credentials: bool = False,
+        later_events_only: bool = True,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Creates or replaces tenant settings, and returns what changed for each tenant. `dry_run`
-        only validates and compares. An empty list of field rules keeps the stored one; to remove
-        that, name it in the mask of `patch_tenants`.
+        only validates and compares. Signing secrets and field rules that a tenant leaves out are
+        kept.
 
-        Changing `events` or `filter` deletes queued messages that no longer match, and a dry run
-        reports how many in `backlog`. Set `later_events_only` to deliver them anyway. That option
-        raises Unavailable until all nodes run 0.7.0.
+        Raises InvalidArgument if a tenant would lose its URL, a subscription, a protection or a
+        choice of its customer's. The error names the paths, such as "http.url". List those in
+        `remove` if they are meant to go.
+
+        If a URL gets another origin, only the credentials that you give go along, and the endpoint
+        gets a new signing secret. Set `move_credentials` if the same receiver has moved.
+
+        New `events` or a new `filter` apply to later messages. With `later_events_only=False`, they
+        also delete queued messages that no longer match, and a dry run reports how many in
+        `backlog`.
 
         Each request updates up to 1000 tenants, and `timeout` applies per request. If a request
         fails, the earlier requests stay applied.
         """
+        removed = texts("remove", remove)
 
-        def call(chunk: list[pb.Tenant], validate_only: bool) -> Awaitable[_Changed]:
+        def call(chunk: list[pb.Tenant]) -> Awaitable[_Changed]:
             request = pb.UpdateTenantsRequest(
                 destination=destination,
                 tenants=chunk,
-                validate_only=validate_only,
+                validate_only=dry_run,
+                remove=removed,
+                move_credentials=move_credentials,
+                delete_waiting=not later_events_only,
                 later_events_only=later_events_only,
             )
             return self._call(request, timeout, _attempt_seconds(timeout))
 
-        return await self._change(destination, tenants, timeout, call, dry_run, later_events_only)
+        return await self._change(destination, tenants, timeout, call)
 
     async def patch_tenants(
         self,
@@ -120,7 +135,10 @@ class TenantCalls(Calls):
         *,
         dry_run: bool = False,
         as_customer: bool = False,
-        later_events_only: bool = False,
+        remove: Iterable[str] = (),
+        move_credentials: bool = False,
+        later_events_only: bool = True,
+        drain: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Works like `update_tenants`, but changes only selected fields.
@@ -128,40 +146,43 @@ class TenantCalls(Calls):
         `update_mask` lists the fields, such as "disabled", "http.url", "http.headers.X-Key" or
         "subscriptions.crm". A listed field is cleared if the tenant does not set it. Without a
         mask, every field with a non-default value is updated. Set `as_customer` when you forward a
-        customer's input, to apply the restrictions of the manage scope.
+        customer's input, to apply the restrictions of the manage scope. `drain` works as in
+        `unsubscribe`.
 
-        Raises Conflict if a tenant's etag is set and outdated. Raises OutcomeUnknown instead if an
-        earlier attempt of this call got no response, because that attempt may have made the change.
-        Raises Unavailable until all nodes run 0.5.0.
+        Raises Conflict if an etag is set and outdated, and AlreadyExists if `must_not_exist` does
+        not hold. Raises OutcomeUnknown instead if an earlier attempt of this call got no response,
+        because that attempt may have made the change.
         """
-        mask = texts("update_mask", update_mask)
+        mask, removed = texts("update_mask", update_mask), texts("remove", remove)
 
-        def call(chunk: list[pb.Tenant], validate_only: bool) -> Awaitable[_Changed]:
+        def call(chunk: list[pb.Tenant]) -> Awaitable[_Changed]:
             return self._patch(
                 pb.PatchTenantsRequest(
                     destination=destination,
                     tenants=chunk,
                     update_mask=mask,
-                    validate_only=validate_only,
+                    validate_only=dry_run,
                     as_customer=as_customer,
+                    remove=removed,
+                    move_credentials=move_credentials,
+                    delete_waiting=not later_events_only,
                     later_events_only=later_events_only,
+                    drain=drain,
                 ),
                 timeout,
             )
 
-        return await self._change(destination, tenants, timeout, call, dry_run, later_events_only)
+        return await self._change(destination, tenants, timeout, call)
 
     async def _change(
         self,
         destination: str,
         tenants: Iterable[Tenant],
         timeout: float,
-        call: Callable[[list[pb.Tenant], bool], Awaitable[_Changed]],
-        dry_run: bool,
-        later_events_only: bool,
+        call: Callable[[list[pb.Tenant]], Awaitable[_Changed]],
     ) -> list[TenantChange]:
         """Changes tenants in chunks, and first checks that the nodes know the options that a chunk
-        uses. The second argument of `call` says whether it only validates."""
+        uses."""
 
         async def checked(chunk: list[pb.Tenant]) -> _Changed:
             if with_events := next(
@@ -173,12 +194,7 @@ class TenantCalls(Calls):
                 None,
             ):
                 await self._check_events_known(destination, with_events.name, timeout)
-            if later_events_only:
-                tried = await call(chunk, True)
-                _check_backlog_kept(tried)
-                if dry_run:
-                    return tried
-            return await call(chunk, dry_run)
+            return await call(chunk)
 
         return await _change_in_chunks(tenants, checked)
 
@@ -211,12 +227,13 @@ class TenantCalls(Calls):
         try:
             with IgnoreIfUnsupported():
                 return await self._at_any_node(attempt, timeout, _attempt_seconds(timeout))
-        except Conflict:
+        except (Conflict, AlreadyExists) as error:
             if attempts == 1 or request.validate_only:
                 raise
             raise OutcomeUnknown(
-                "the etag is outdated, possibly because an earlier attempt of this call succeeded "
-                "without a response; read the tenant again to see whether the change was applied"
+                f"{'the etag is outdated' if isinstance(error, Conflict) else 'it exists already'}"
+                ", possibly because an earlier attempt of this call succeeded without a response; "
+                "read the tenant again to see whether the change was applied"
             ) from None
         raise Unavailable(
             "the nodes are older than 0.5.0, and can only replace whole tenants; upgrade them all"
@@ -233,16 +250,17 @@ class TenantCalls(Calls):
         events: Sequence[str] | None = None,
         dry_run: bool = False,
         as_customer: bool = False,
+        move_credentials: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> TenantChange:
-        """Enables a route's target for a tenant. The change applies to every message sent after
-        this call returns.
+        """Enables a route's target for a tenant, and resumes the deliveries that `unsubscribe` has
+        stopped. The change applies to every message sent after this call returns.
 
         Any fields of `http`, such as a URL or headers, are first saved to the tenant's settings in
         the target. `events` lists the event names to copy, and an empty list allows all names.
-        Passing None for `events` or `filter` keeps the current value. `as_customer` works as in
-        `patch_tenants`. Raises InvalidArgument unless the route has that target with
-        `by_subscription`.
+        Passing None for `events` or `filter` keeps the current value. `as_customer` and
+        `move_credentials` work as in `patch_tenants`. Raises InvalidArgument unless the route has
+        that target with `by_subscription`.
         """
         names = () if events is None else tuple(dict.fromkeys(texts("events", events)))
         wanted = Tenant(
@@ -258,7 +276,17 @@ class TenantCalls(Calls):
             ),
         ]
         mask = [f"subscriptions.`{target}`.{part}" for part in parts]
-        return await self._patch_subscription(source, wanted, mask, dry_run, timeout, as_customer)
+        with _naming_arguments():
+            (change,) = await self.patch_tenants(
+                source,
+                [wanted],
+                mask,
+                dry_run=dry_run,
+                as_customer=as_customer,
+                move_credentials=move_credentials,
+                timeout=timeout,
+            )
+        return change
 
     async def unsubscribe(
         self,
@@ -266,54 +294,82 @@ class TenantCalls(Calls):
         tenant: str,
         target: str,
         *,
+        drain: bool = False,
         dry_run: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> TenantChange:
-        """Removes a tenant's subscription, if it has one. No message that is sent after this call
-        returns is copied to that target.
+        """Disconnects a tenant from a route's target, if it subscribes to it. No message that is
+        sent after this call returns is copied to that target.
 
-        Copies that wait are still delivered, so the tenant's settings in the target stay."""
-        mask = [f"subscriptions.`{target}`"]
-        tried = await self._patch_subscription(
-            source, Tenant(tenant), mask, dry_run=True, timeout=timeout
-        )
-        if tried.created:  # the real call would create settings for an unknown tenant
-            return TenantChange(tenant, created=False, differences=(), warnings=())
-        return (
-            tried
-            if dry_run
-            else await self._patch_subscription(
-                source, Tenant(tenant), mask, dry_run=False, timeout=timeout
+        The tenant's choices, URL and credentials are kept for a later `subscribe`. So are the
+        copies that wait, unless you set `drain` to have them delivered."""
+        with _naming_arguments():
+            stored = await self.get_tenant(source, tenant, timeout=timeout)
+            if stored is None or target not in stored.subscriptions:
+                return TenantChange(tenant, created=False, differences=(), warnings=())
+            (change,) = await self.patch_tenants(
+                source,
+                [Tenant(tenant, subscriptions={target: Subscription(disabled=True)})],
+                [f"subscriptions.`{target}`.disabled"],
+                drain=drain,
+                dry_run=dry_run,
+                timeout=timeout,
             )
-        )
+        return change
 
-    async def _patch_subscription(
+    async def create_endpoint(
         self,
         source: str,
-        tenant: Tenant,
-        mask: list[str],
-        dry_run: bool,
-        timeout: float,
+        tenant: str,
+        destination: str,
+        subscription: Subscription,
+        *,
+        dry_run: bool = False,
         as_customer: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
     ) -> TenantChange:
-        try:
-            return (
-                await self.patch_tenants(
-                    source,
-                    [tenant],
-                    mask,
-                    dry_run=dry_run,
-                    as_customer=as_customer,
-                    timeout=timeout,
-                )
-            )[0]
-        except InvalidArgument as error:
-            # The error should name an argument of `subscribe`, not a field of the request.
-            field = re.sub(r'^tenants\[0\]\.(subscriptions\[".*?"\]\.?)?', "", error.field)
-            raise InvalidArgument(
-                {"": "target", "name": "tenant", "destination": "source"}.get(field, field),
-                error.description,
-            ) from None
+        """Subscribes a tenant to a route's target with a new endpoint, and never changes an
+        existing one. The result has the endpoint's `name`, such as "acme#2", and its signing
+        secret.
+
+        Raises AlreadyExists if the tenant has all the endpoints that the destination allows. Raises
+        OutcomeUnknown if no response came, because a second attempt could create a second endpoint.
+        """
+        wanted = tenant_to_pb("tenant", Tenant(tenant, subscriptions={destination: subscription}))
+        request = pb.CreateEndpointRequest(
+            source=source,
+            tenant=tenant,
+            destination=destination,
+            subscription=wanted.subscriptions[destination],
+            validate_only=dry_run,
+            as_customer=as_customer,
+        )
+        with _naming_arguments():
+            response = await self._call(request, timeout)
+        return _change_from_pb(response.tenant, response.change)
+
+    async def delete_endpoint(
+        self,
+        destination: str,
+        tenant: str,
+        *,
+        etag: str = "",
+        dry_run: bool = False,
+        as_customer: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> DeletedEndpoint:
+        """Deletes the subscriptions, URL, credentials, waiting messages and dead letters of an
+        endpoint, such as "acme#2". Limits and field rules stay. `dry_run` only counts.
+
+        Raises Conflict if `etag` is not that of the endpoint's settings."""
+        request = pb.DeleteEndpointRequest(
+            destination=destination,
+            tenant=tenant,
+            etag=etag,
+            validate_only=dry_run,
+            as_customer=as_customer,
+        )
+        return from_pb(DeletedEndpoint, await self._call(request, timeout, timeout))
 
     async def delete_tenants(
         self,
@@ -322,11 +378,15 @@ class TenantCalls(Calls):
         *,
         delete_field_rules: bool = False,
         purge: bool = False,
+        remove: Iterable[str] = (),
         timeout: float = TIMEOUT_SECONDS,
     ) -> int:
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and
-        follow the destination's settings. If that exposes them, a warning is logged; see
-        `exposed_backlogs`. With `purge`, they are deleted first, which needs feature level 8.
+        follow the destination's settings. With `purge`, they are deleted first, which needs feature
+        level 8.
+
+        Raises InvalidArgument if waiting or later messages would go to the destination's URL, or
+        with its credentials, in place of the tenant's own. `remove=["http"]` allows that.
 
         Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
         those rules are deleted, too, so its events can be delivered with the hidden fields. Tenants
@@ -335,13 +395,14 @@ class TenantCalls(Calls):
             raise InvalidArgument(
                 "purge", "needs all nodes at version 0.8.0; until then, purge each tenant first"
             )
-        deleted = 0
+        deleted, removed = 0, texts("remove", remove)
         for chunk in _in_requests(names):
             request = pb.DeleteTenantsRequest(
                 destination=destination,
                 tenants=chunk,
                 delete_field_rules=delete_field_rules,
                 purge=purge,
+                remove=removed,
             )
             # A purge may take far longer than one attempt of other calls.
             attempt_seconds = max(timeout, ATTEMPT_SECONDS_MAX) if purge else ATTEMPT_SECONDS_MAX
@@ -361,7 +422,11 @@ class TenantCalls(Calls):
         found = []
         for chunk in _in_requests(names):
             request = pb.DeleteTenantsRequest(
-                destination=destination, tenants=chunk, delete_field_rules=True, validate_only=True
+                destination=destination,
+                tenants=chunk,
+                delete_field_rules=True,
+                remove=["http"],
+                validate_only=True,
             )
             response = await self._call(request, timeout)
             found += [from_pb(ExposedBacklog, backlog) for backlog in response.backlogs]
@@ -588,19 +653,6 @@ def _attempt_seconds(timeout: float) -> float:
     return max(ATTEMPT_SECONDS_MAX, timeout / 2)
 
 
-def _check_backlog_kept(tried: _Changed) -> None:
-    """Raises Unavailable if a dry run shows that a node ignores `later_events_only`. The cluster
-    reports a `backlog` only once all its nodes know that option."""
-    for change in tried.changes:
-        if not change.HasField("backlog") and any(
-            line.startswith(("events: ", "filter: ")) for line in change.differences
-        ):
-            raise Unavailable(
-                "later_events_only: the nodes are older than 0.7.0, and would delete waiting "
-                "events; upgrade them"
-            )
-
-
 async def _change_in_chunks(
     tenants: Iterable[Tenant], call: Callable[[list[pb.Tenant]], Awaitable[_Changed]]
 ) -> list[TenantChange]:
@@ -615,18 +667,35 @@ async def _change_in_chunks(
         except Conflict as error:
             raise Conflict(_shifted(str(error), len(changes))) from None
         changes += [
-            TenantChange(
-                sent.name,
-                change.created,
-                tuple(change.differences),
-                tuple(change.warnings),
-                change.etag,
-                dict(change.signing_secrets),
-                from_pb(BacklogChange, change.backlog) if change.HasField("backlog") else None,
-            )
+            _change_from_pb(sent.name, change)
             for sent, change in zip(chunk, response.changes, strict=False)
         ]
     return changes
+
+
+def _change_from_pb(name: str, change: pb.TenantChange) -> TenantChange:
+    return TenantChange(
+        name,
+        change.created,
+        tuple(change.differences),
+        tuple(change.warnings),
+        change.etag,
+        dict(change.signing_secrets),
+        from_pb(BacklogChange, change.backlog) if change.HasField("backlog") else None,
+    )
+
+
+@contextmanager
+def _naming_arguments() -> Iterator[None]:
+    """Makes an error name an argument of `subscribe`, and not a field of the request."""
+    try:
+        yield
+    except InvalidArgument as error:
+        field = re.sub(r'^tenants\[0\]\.(subscriptions\[".*?"\]\.?)?', "", error.field)
+        raise InvalidArgument(
+            {"": "target", "name": "tenant", "destination": "source"}.get(field, field),
+            error.description,
+        ) from None
 
 
 def _shifted(path: str, by: int) -> str:

@@ -53,6 +53,7 @@ _NOT_SHOWN = (
     "subscriptions",
     "events",
     "http.signing_secret_ends",
+    "http.credentials_generation",
     "http.set_by_customer",
 )
 _SWITCH = Field("", kinds.SWITCH)

@@ -35,6 +35,7 @@ from spillway.client.model import (
     CustomerSource,
     DeadLetter,
     DeadLetterSummary,
+    DeletedEndpoint,
     Delivery,
     DeliveryCount,
     DeliveryOutcome,
@@ -67,6 +68,7 @@ from spillway.client.model import (
     SentTestEvent,
     SettingWarnings,
     StuckQueue,
+    Subscription,
     Tenant,
     TenantChange,
     TenantOverview,
@@ -1256,16 +1258,25 @@ class Admin:
         tenants: Iterable[Tenant],
         *,
         dry_run: bool = False,
-        later_events_only: bool = False,
+        remove: Iterable[str] = (),
+        move_credentials: bool = False,
+        later_events_only: bool = True,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Creates or replaces tenant settings, and returns what changed for each tenant. `dry_run`
-        only validates and compares. An empty list of field rules keeps the stored one; to remove
-        that, name it in the mask of `patch_tenants`.
+        only validates and compares. Signing secrets and field rules that a tenant leaves out are
+        kept.
 
-        Changing `events` or `filter` deletes queued messages that no longer match, and a dry run
-        reports how many in `backlog`. Set `later_events_only` to deliver them anyway. That option
-        raises Unavailable until all nodes run 0.7.0.
+        Raises InvalidArgument if a tenant would lose its URL, a subscription, a protection or a
+        choice of its customer's. The error names the paths, such as "http.url". List those in
+        `remove` if they are meant to go.
+
+        If a URL gets another origin, only the credentials that you give go along, and the endpoint
+        gets a new signing secret. Set `move_credentials` if the same receiver has moved.
+
+        New `events` or a new `filter` apply to later messages. With `later_events_only=False`, they
+        also delete queued messages that no longer match, and a dry run reports how many in
+        `backlog`.
 
         Each request updates up to 1000 tenants, and `timeout` applies per request. If a request
         fails, the earlier requests stay applied."""
@@ -1274,6 +1285,8 @@ class Admin:
                 destination,
                 list(tenants),
                 dry_run=dry_run,
+                remove=remove if isinstance(remove, str) else list(remove),
+                move_credentials=move_credentials,
                 later_events_only=later_events_only,
                 timeout=timeout,
             )
@@ -1287,7 +1300,10 @@ class Admin:
         *,
         dry_run: bool = False,
         as_customer: bool = False,
-        later_events_only: bool = False,
+        remove: Iterable[str] = (),
+        move_credentials: bool = False,
+        later_events_only: bool = True,
+        drain: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Works like `update_tenants`, but changes only selected fields.
@@ -1295,11 +1311,12 @@ class Admin:
         `update_mask` lists the fields, such as "disabled", "http.url", "http.headers.X-Key" or
         "subscriptions.crm". A listed field is cleared if the tenant does not set it. Without a
         mask, every field with a non-default value is updated. Set `as_customer` when you forward a
-        customer's input, to apply the restrictions of the manage scope.
+        customer's input, to apply the restrictions of the manage scope. `drain` works as in
+        `unsubscribe`.
 
-        Raises Conflict if a tenant's etag is set and outdated. Raises OutcomeUnknown instead if an
-        earlier attempt of this call got no response, because that attempt may have made the change.
-        Raises Unavailable until all nodes run 0.5.0."""
+        Raises Conflict if an etag is set and outdated, and AlreadyExists if `must_not_exist` does
+        not hold. Raises OutcomeUnknown instead if an earlier attempt of this call got no response,
+        because that attempt may have made the change."""
         return self._loop.run(
             self._admin.patch_tenants(
                 destination,
@@ -1307,7 +1324,10 @@ class Admin:
                 update_mask if isinstance(update_mask, str) else list(update_mask),
                 dry_run=dry_run,
                 as_customer=as_customer,
+                remove=remove if isinstance(remove, str) else list(remove),
+                move_credentials=move_credentials,
                 later_events_only=later_events_only,
+                drain=drain,
                 timeout=timeout,
             )
         )
@@ -1323,16 +1343,17 @@ class Admin:
         events: Sequence[str] | None = None,
         dry_run: bool = False,
         as_customer: bool = False,
+        move_credentials: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> TenantChange:
-        """Enables a route's target for a tenant. The change applies to every message sent after
-        this call returns.
+        """Enables a route's target for a tenant, and resumes the deliveries that `unsubscribe` has
+        stopped. The change applies to every message sent after this call returns.
 
         Any fields of `http`, such as a URL or headers, are first saved to the tenant's settings in
         the target. `events` lists the event names to copy, and an empty list allows all names.
-        Passing None for `events` or `filter` keeps the current value. `as_customer` works as in
-        `patch_tenants`. Raises InvalidArgument unless the route has that target with
-        `by_subscription`."""
+        Passing None for `events` or `filter` keeps the current value. `as_customer` and
+        `move_credentials` work as in `patch_tenants`. Raises InvalidArgument unless the route has
+        that target with `by_subscription`."""
         return self._loop.run(
             self._admin.subscribe(
                 source,
@@ -1343,6 +1364,7 @@ class Admin:
                 events=events,
                 dry_run=dry_run,
                 as_customer=as_customer,
+                move_credentials=move_credentials,
                 timeout=timeout,
             )
         )
@@ -1353,15 +1375,74 @@ class Admin:
         tenant: str,
         target: str,
         *,
+        drain: bool = False,
         dry_run: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> TenantChange:
-        """Removes a tenant's subscription, if it has one. No message that is sent after this call
-        returns is copied to that target.
+        """Disconnects a tenant from a route's target, if it subscribes to it. No message that is
+        sent after this call returns is copied to that target.
 
-        Copies that wait are still delivered, so the tenant's settings in the target stay."""
+        The tenant's choices, URL and credentials are kept for a later `subscribe`. So are the
+        copies that wait, unless you set `drain` to have them delivered."""
         return self._loop.run(
-            self._admin.unsubscribe(source, tenant, target, dry_run=dry_run, timeout=timeout)
+            self._admin.unsubscribe(
+                source, tenant, target, drain=drain, dry_run=dry_run, timeout=timeout
+            )
+        )
+
+    def create_endpoint(
+        self,
+        source: str,
+        tenant: str,
+        destination: str,
+        subscription: Subscription,
+        *,
+        dry_run: bool = False,
+        as_customer: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> TenantChange:
+        """Subscribes a tenant to a route's target with a new endpoint, and never changes an
+        existing one. The result has the endpoint's `name`, such as "acme#2", and its signing
+        secret.
+
+        Raises AlreadyExists if the tenant has all the endpoints that the destination allows. Raises
+        OutcomeUnknown if no response came, because a second attempt could create a second
+        endpoint."""
+        return self._loop.run(
+            self._admin.create_endpoint(
+                source,
+                tenant,
+                destination,
+                subscription,
+                dry_run=dry_run,
+                as_customer=as_customer,
+                timeout=timeout,
+            )
+        )
+
+    def delete_endpoint(
+        self,
+        destination: str,
+        tenant: str,
+        *,
+        etag: str = "",
+        dry_run: bool = False,
+        as_customer: bool = False,
+        timeout: float = TIMEOUT_SECONDS,
+    ) -> DeletedEndpoint:
+        """Deletes the subscriptions, URL, credentials, waiting messages and dead letters of an
+        endpoint, such as "acme#2". Limits and field rules stay. `dry_run` only counts.
+
+        Raises Conflict if `etag` is not that of the endpoint's settings."""
+        return self._loop.run(
+            self._admin.delete_endpoint(
+                destination,
+                tenant,
+                etag=etag,
+                dry_run=dry_run,
+                as_customer=as_customer,
+                timeout=timeout,
+            )
         )
 
     def delete_tenants(
@@ -1371,11 +1452,15 @@ class Admin:
         *,
         delete_field_rules: bool = False,
         purge: bool = False,
+        remove: Iterable[str] = (),
         timeout: float = TIMEOUT_SECONDS,
     ) -> int:
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and
-        follow the destination's settings. If that exposes them, a warning is logged; see
-        `exposed_backlogs`. With `purge`, they are deleted first, which needs feature level 8.
+        follow the destination's settings. With `purge`, they are deleted first, which needs feature
+        level 8.
+
+        Raises InvalidArgument if waiting or later messages would go to the destination's URL, or
+        with its credentials, in place of the tenant's own. `remove=["http"]` allows that.
 
         Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
         those rules are deleted, too, so its events can be delivered with the hidden fields. Tenants
@@ -1386,6 +1471,7 @@ class Admin:
                 names if isinstance(names, str) else list(names),
                 delete_field_rules=delete_field_rules,
                 purge=purge,
+                remove=remove if isinstance(remove, str) else list(remove),
                 timeout=timeout,
             )
         )

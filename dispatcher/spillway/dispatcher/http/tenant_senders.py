@@ -23,6 +23,7 @@ from spillway.contract.field_rules import FieldRules, tenant_secret
 from spillway.contract.http.accounts import chooses_host
 from spillway.contract.http.authentication import logins_of, protected_header_prefixes
 from spillway.contract.http.customers import added_login
+from spillway.contract.http.origins import read_endpoint
 from spillway.contract.http.sealed import Owner, has_sealed, secrets_of
 from spillway.contract.http.secrets import SEALED, wrapper_names
 from spillway.contract.plans.results import Checked
@@ -48,7 +49,6 @@ from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
 from spillway.dispatcher.ports import Clocks, Message, Run, Target
 from spillway.system.keyring import Keyring
-from spillway.v1 import http_pb2
 
 SENDERS_MAX = 16_384  # of tenants, in all destinations
 # A sender that was unused for this long is dropped, so that memory follows the active tenants.
@@ -114,7 +114,7 @@ class TenantSenders:
         now = self.shared.clocks.monotonic()
         if sender is None:
             self._forget_senders_before(now - SENDER_IDLE_SECONDS)
-            leased = http_pb2.Endpoint.FromString(endpoint)
+            leased = read_endpoint(endpoint)
             own = endpoint_from_pb(leased)
             sender = TenantSender(
                 self,
@@ -348,6 +348,7 @@ class TenantSender:
             logins_of(own)
             or own.secrets
             or self._lacks_value
+            or self._tenant_target.stored.hold_reason
             or self._tenant_target.sealed_for is not None
         )
 

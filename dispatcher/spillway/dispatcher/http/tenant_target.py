@@ -98,11 +98,8 @@ class TenantTarget:
 
     def _with_secrets(self, now: float) -> Resolved:
         stored = self.stored
-        if stored.forbidden_references:
-            raise ValueError(
-                f"{stored.forbidden_references[0]} is a secret of the destination, which "
-                "withholds credentials from tenants' URLs; give the tenant its own secret"
-            )
+        if stored.hold_reason:
+            raise ValueError(stored.hold_reason)
         if borrows_client(stored.target):
             raise ValueError(
                 "the destination has no OAuth client for this tenant's URL; give the tenant "

@@ -19,6 +19,7 @@ from spillway.client.errors import InvalidArgument
 from spillway.client.model import Destination, Tenant
 from spillway.contract.http.authentication import logins_of
 from spillway.contract.http.inheritance import effective
+from spillway.contract.http.origins import stored_endpoint
 from spillway.contract.http.secrets import PLAIN, signing_key, used_in
 from spillway.contract.http.signature import hmac_secrets
 from spillway.dispatcher.http.signing import still_signing
@@ -54,6 +55,8 @@ async def preview(
     # This comes first, because the authentication decides which headers apply, and
     # `with_placeholders` removes it.
     found = effective(http, own)
+    if found.hold_reason:
+        raise InvalidArgument("tenant", f"nothing is sent, because {found.hold_reason}")
     shown = replace(
         with_placeholders(replace(http, headers=found.inherited.headers), secrets),
         compression="",
@@ -68,7 +71,7 @@ async def preview(
         shown = replace(shown, signature=replace(http.signature, alone=True))
         keys = _keys(http, own, show=secrets)
     own = replace(with_placeholders(found.endpoint, secrets), signing_secrets=keys)
-    endpoint = tenant_to_pb("tenant", Tenant(tenant.name, own)).http.SerializeToString()
+    endpoint = stored_endpoint(tenant_to_pb("tenant", Tenant(tenant.name, own)).http)
     leases = [Lease(name, tenant.name, key, endpoint, event) for event in events]
     left_out = _left_out(found.target, keys)
     hides = found.target.drop_fields or found.target.hash_fields

@@ -71,11 +71,14 @@ DESCRIPTION_BYTES_MAX = 1024  # of an endpoint; every lease of its messages carr
 # a part that ALL_URLS inherit, each field has its own value. Other parts are inherited whole or not
 # at all.
 ALL_URLS = "all"  # even those that customers chose
-# Only URLs that an operator chose. A signature gives no secret away, but a customer could use it to
-# pass events off as the operator's.
-OPERATOR_URLS = "operators"
+# Only URLs that the operator trusts: those that it chose at the destination's origin, or gave a
+# grant. A signature gives no secret away, but with it a receiver could pass events off as the
+# operator's.
+TRUSTED_URLS = "trusted"
+# Only trusted URLs, and only if `withhold_from_tenants` does not list this word.
+CREDENTIALS = "credentials"
 # Only URLs that an operator chose, and only if `withhold_from_tenants` does not list this word.
-CREDENTIALS, PRIVATE_ADDRESSES = "credentials", "private_addresses"
+PRIVATE_ADDRESSES = "private_addresses"
 
 # The fields of each dataclass, and of the protobuf message with the same name. The dataclasses take
 # them as positional arguments in this order, so add new ones last.
@@ -122,7 +125,7 @@ FIELDS = named(
                 TEXT,
                 most=4096,
                 secret=VALUE,
-                inherited_by=OPERATOR_URLS,
+                inherited_by=TRUSTED_URLS,
                 help=(
                     "JSON template for the request body. `${events}` becomes the array of events, "
                     "and `${tenant}` the tenant as a JSON string. Inside a string, `${NAME}` "
@@ -593,9 +596,9 @@ FIELDS = named(
                 option="--url",
                 secret=URL,
                 tenant=True,
-                # A tenant's own URL replaces it. It is still inherited, because its host decides
-                # whether `tls.ca` also applies to an inherited token URL.
-                inherited_by=CREDENTIALS,
+                # A tenant's own URL replaces it. It is still inherited, because its origin decides
+                # whether that URL is trusted, and whether `tls.ca` applies to a token URL.
+                inherited_by=TRUSTED_URLS,
                 help="Send requests to this http:// or https:// URL",
             ),
             Field(
@@ -636,7 +639,7 @@ FIELDS = named(
                 most=4,
                 secret=KEY,
                 tenant=True,
-                inherited_by=OPERATOR_URLS,
+                inherited_by=TRUSTED_URLS,
                 help="Sign requests with each of these secrets",
             ),
             Field(
@@ -765,7 +768,7 @@ FIELDS = named(
                 most=8,
                 level=5,
                 tenant=True,
-                inherited_by=OPERATOR_URLS,
+                inherited_by=TRUSTED_URLS,
                 help=(
                     "When old signing secrets expire after a rotation. Set by `spillway secret "
                     "rotate`"
@@ -927,6 +930,17 @@ FIELDS = named(
                     "for receivers that were written for Svix"
                 ),
             ),
+            Field(
+                "credentials_generation",
+                COUNT,
+                most=2**32 - 1,
+                level=9,
+                inherited_by=ALL_URLS,
+                help=(
+                    "Changes when the destination gets another origin without its credentials. "
+                    "Set by nodes"
+                ),
+            ),
         ),
     }
 )
@@ -963,6 +977,25 @@ FIELDS["Endpoint"] = [
         proto="imported_from",
         level=8,
         help="The endpoint's id at the service that it came from. Set by `spillway import`",
+    ),
+    # Older programs need not know it, because they treat every URL of an operator's as granted.
+    Field(
+        "inherits_credentials",
+        SWITCH,
+        default=False,
+        proto="inherits_credentials",
+        level=4,
+        help=(
+            "Send the destination's credentials to the tenant's URL, although it has another origin"
+        ),
+    ),
+    Field(
+        "credentials_generation",
+        COUNT,
+        most=2**32 - 1,
+        proto="credentials_generation",
+        level=9,
+        help="The destination's generation for which the credentials were given. Set by nodes",
     ),
 ]
 

@@ -46,6 +46,8 @@ PLAIN_SECRETS, PLAIN_LEVEL = "plain_signing_secrets", 6
 BORROWED_CLIENT, BORROWED_LEVEL = "the_client_of_the_destination", 6
 # Only leases have this one, as a plan is stored apart from the endpoint.
 TRACKING_PLANS, PLANS_LEVEL = "tracking_plans", 7
+# A tenant's URL that must not get credentials which its destination has.
+ORIGINS, ORIGINS_LEVEL = "credentials_by_origin", 9
 _PREFIX, _AND = "env:SPILLWAY_SECRET_UPGRADE_THE_DISPATCHER_FOR_", "_AND_"
 # New fields that need no guard, because a dispatcher that ignores them still sends what the
 # receiver expects. The last is guarded as CUSTOMER_PARTS instead.
@@ -70,6 +72,7 @@ _LEVELS_OF_NEEDS = _LEVELS | {
     PLAIN_SECRETS: PLAIN_LEVEL,
     BORROWED_CLIENT: BORROWED_LEVEL,
     TRACKING_PLANS: PLANS_LEVEL,
+    ORIGINS: ORIGINS_LEVEL,
 }
 
 

@@ -7,21 +7,22 @@ this service and is trusted, and the *customer* whom the tenant stands for, who 
 endpoint's `set_by_customer` names the *parts* that the customer wrote, such as "url", "oauth2" or
 "headers.x-account". Every other part counts as an operator's.
 
-Whoever controls a URL sees all that is sent to it. So what a tenant inherits from the target
-depends on who chose the URL that its requests go to:
+The owner of a URL sees all that is sent to it. So what a tenant inherits from the target depends on
+the URL that its requests go to. A tenant's own URL is *trusted* if an operator set it, and either
+it has the destination's origin or the operator has granted it `inherits_credentials`.
 
-| fields (and their `inherited_by`)    | destination's | tenant's URL, set | tenant's URL, set |
-|                                      | URL           | by an operator    | by the customer   |
-| ------------------------------------ | ------------- | ----------------- | ----------------- |
-| timeout, batch, mapping, field rules | yes           | yes               | yes               |
-| and other options (ALL_URLS)         |               |                   |                   |
-| signing secrets, and a batch wrapper | yes           | yes               | no                |
-| with constants (OPERATOR_URLS)       |               |                   |                   |
-| headers, values, secrets, oauth2,    | yes           | unless withheld   | no                |
-| aws, tls (CREDENTIALS)               |               |                   |                   |
-| allow_private_addresses              | yes           | unless withheld   | no                |
-| (PRIVATE_ADDRESSES)                  |               |                   |                   |
-| relay (none)                         | yes           | no                | no                |
+| fields (and their `inherited_by`)    | destination's | tenant's URL | another URL of | URL of the |
+|                                      | URL           | if trusted   | the operator's | customer's |
+| ------------------------------------ | ------------- | ------------ | -------------- | ---------- |
+| timeout, batch, mapping, field rules | yes           | yes          | yes            | yes        |
+| and other options (ALL_URLS)         |               |              |                |            |
+| allow_private_addresses              | yes           | unless       | unless         | no         |
+| (PRIVATE_ADDRESSES)                  |               | withheld     | withheld       |            |
+| signing secrets, and a batch wrapper | yes           | yes          | no             | no         |
+| with constants (TRUSTED_URLS)        |               |              |                |            |
+| headers, values, secrets, oauth2,    | yes           | unless       | no             | no         |
+| aws, tls (CREDENTIALS)               |               | withheld     |                |            |
+| relay (none)                         | yes           | no           | no             | no         |
 
 The fields of one row are a *group*, and `fields.py` declares each field's group as its
 `inherited_by`. A group is *withheld* if the target's `withhold_from_tenants` lists it, as
@@ -36,7 +37,7 @@ Settings are dataclasses in some programs and protobuf messages in others, so th
 the difference. `given` returns the fields that are set, as a dictionary. `built_like` makes a new
 object of the same class from such a dictionary. `is_set` tells whether a nested message such as
 `tls` is present. No argument is ever modified.
-"""
+"""  # noqa: E501
 
 from __future__ import annotations
 
@@ -59,18 +60,20 @@ from spillway.contract.http.fields import (
     AUTHENTICATION,
     CREDENTIALS,
     FIELDS,
-    OPERATOR_URLS,
     PRIVATE_ADDRESSES,
     RULE_LISTS,
+    TRUSTED_URLS,
     built_like,
     given,
     is_set,
 )
+from spillway.contract.http.origins import is_left_behind, origin_of
 from spillway.contract.http.rotation import INHERITED
 from spillway.contract.http.secrets import has_values
 from spillway.contract.http.settings_types import EndpointLike, HttpSettings, TargetLike
 from spillway.contract.limits import ENDPOINT_SUFFIXES
 from spillway.contract.policy import TABLE
+from spillway.contract.warehouse_needs import plain_values
 
 TargetT = TypeVar("TargetT", bound=TargetLike)
 EndpointT = TypeVar("EndpointT", bound=EndpointLike)
@@ -109,10 +112,8 @@ class Effective(Generic[TargetT, EndpointT]):
     # Whether the mapping (the expressions that build a request) may read the destination's `values`
     # and `secrets`.
     may_read_inherited_values: bool
-    # An entry of `secrets` refers to a file or an environment variable of the dispatcher. These are
-    # the endpoint's references that the destination has too, although its credentials are denied to
-    # the tenant. Nothing may be sent while there are any.
-    forbidden_references: list[str]
+    # Why nothing may be sent for the tenant, with the remedy; "" if it may.
+    hold_reason: str
 
 
 def effective(target: TargetT, endpoint: EndpointT) -> Effective[TargetT, EndpointT]:
@@ -124,14 +125,20 @@ def effective(target: TargetT, endpoint: EndpointT) -> Effective[TargetT, Endpoi
     # 1. Apply the table. Without a URL of its own, a tenant can inherit everything.
     is_customer_url = URL in endpoint.set_by_customer
     has_own_url = is_customer_url or bool(endpoint.url)
-    allowed_groups = inheritable_groups(target, by_customer=is_customer_url)
+    allowed_groups = _inheritable_groups(target, endpoint)
     inheritable = _only_groups(target, allowed_groups) if has_own_url else target
+    are_credentials_denied = is_customer_url or CREDENTIALS in target.withhold_from_tenants
+    if target.warehouse and not are_credentials_denied and CREDENTIALS not in allowed_groups:
+        public = plain_values(target.warehouse)
+        values = {name: value for name, value in target.values.items() if name in public}
+        inheritable = built_like(inheritable, given(inheritable) | {"values": values})
 
     # 2. At a URL of the operator's, the customer may add settings, but replace none. Those
     # requests carry the operator's credentials, and a replaced header could redirect their use.
     refused_parts: list[str] = []
     if endpoint.set_by_customer and not is_customer_url:
         refused_parts = conflicting_parts(endpoint, inheritable)
+    left_behind = is_left_behind(target, endpoint)
     if refused_parts:
         endpoint = _without_parts(endpoint, refused_parts)
 
@@ -142,7 +149,6 @@ def effective(target: TargetT, endpoint: EndpointT) -> Effective[TargetT, Endpoi
     # 4. Close three indirect ways to the operator's credentials. They are denied if the customer
     # chose the URL, or if the destination withholds them. The latter holds even for a tenant
     # without a URL of its own.
-    are_credentials_denied = CREDENTIALS not in allowed_groups
     logins = logins_of(endpoint)  # its OAuth or AWS settings
     has_customer_login = any(login.name in endpoint.set_by_customer for login in logins)
     has_own_token_url = any(login.server_url for login in logins)
@@ -172,8 +178,28 @@ def effective(target: TargetT, endpoint: EndpointT) -> Effective[TargetT, Endpoi
         refused_parts=refused_parts,
         may_use_dispatcher_identity=not is_identity_denied,
         may_read_inherited_values=not are_values_denied,
-        forbidden_references=forbidden_references,
+        hold_reason=_hold_reason(refused_parts, forbidden_references, left_behind=left_behind),
     )
+
+
+def _hold_reason(refused_parts: list[str], references: list[str], *, left_behind: bool) -> str:
+    if left_behind:
+        return (
+            "the tenant's credentials were given for an earlier URL of the destination; enter "
+            "them again"
+        )
+    # Without those parts, the tenant's events would go to the operator's account.
+    if refused_parts:
+        return (
+            f"the customer has set {', '.join(refused_parts)}, which now conflicts with the "
+            "operator's settings; an operator must remove one of the two"
+        )
+    if references:
+        return (
+            f"{references[0]} is a secret of the destination, which withholds credentials from "
+            "tenants' URLs; give the tenant its own secret"
+        )
+    return ""
 
 
 def at_token_url(settings: Effective[TargetT, EndpointT]) -> Effective[TargetT, EndpointT]:
@@ -196,18 +222,20 @@ def at_token_url(settings: Effective[TargetT, EndpointT]) -> Effective[TargetT, 
             "url": login.server_url,
             "tls": endpoint.tls if gets_tls else None,
             "set_by_customer": (URL,) if by_customer else (),
+            "inherits_credentials": endpoint.inherits_credentials,
         },
     )
     return effective(settings.inheritable, token_endpoint)
 
 
-def inheritable_groups(target: TargetLike, *, by_customer: bool = False) -> set[str]:
-    """Returns the groups of fields that a tenant's own URL inherits: the table's last column if
-    that URL was set `by_customer`, and otherwise the column before it."""
-    if by_customer:
+def _inheritable_groups(target: TargetLike, endpoint: EndpointLike) -> set[str]:
+    """Returns the groups of fields that a tenant's own URL inherits, by the table."""
+    if URL in endpoint.set_by_customer:
         return {ALL_URLS}
-    not_withheld = {CREDENTIALS, PRIVATE_ADDRESSES}.difference(target.withhold_from_tenants)
-    return {ALL_URLS, OPERATOR_URLS} | not_withheld
+    groups = {ALL_URLS, PRIVATE_ADDRESSES}
+    if endpoint.inherits_credentials or origin_of(endpoint.url) == origin_of(target.url):
+        groups |= {TRUSTED_URLS, CREDENTIALS}
+    return groups.difference(target.withhold_from_tenants)
 
 
 def _only_groups(part: PartT, allowed: Collection[str]) -> PartT:
@@ -313,8 +341,8 @@ def _merged(target: TargetT, endpoint: EndpointLike) -> TargetT:
                 # These list the fields of a payload to drop or to hash. Both lists apply, so a
                 # tenant cannot switch off a rule of the destination.
                 value = tuple(dict.fromkeys((*inherited, *value)))
-            elif field.name == "mapping":  # Mappings are merged expression by expression.
-                value = built_like(value, given(inherited) | given(value))
+            elif field.name == "mapping":
+                value = _merged_mapping(inherited, value)
             elif field.name == "oauth2" and borrows_client(endpoint):
                 # Keep the destination's OAuth client, but take all fields of the grant from the
                 # tenant, even empty ones. So the tenant never acts with the destination's grant.
@@ -326,6 +354,23 @@ def _merged(target: TargetT, endpoint: EndpointLike) -> TargetT:
                 value = (*value, *inherited)
         fields[field.name] = value
     return built_like(target, fields)
+
+
+def _merged_mapping(inherited: PartT, own: PartT) -> PartT:
+    """Returns a mapping with each expression that the tenant has, and otherwise the destination's.
+
+    An event must pass both filters, because the destination's may keep out what its receiver must
+    not get. A filter returns true, or else what is to become of the event.
+    """
+    shared, tenants = given(inherited), given(own)
+    fields = shared | tenants
+    if "filter" in shared and "filter" in tenants and shared["filter"] != tenants["filter"]:
+        # The line breaks end any comment at the end of an expression.
+        fields["filter"] = (
+            f"cel.bind(tenant_verdict, dyn({tenants['filter']}\n), "
+            f"tenant_verdict == true ? dyn({shared['filter']}\n) : tenant_verdict)"
+        )
+    return built_like(own, fields)
 
 
 class _Policy(Protocol):

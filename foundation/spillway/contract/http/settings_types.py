@@ -62,6 +62,10 @@ class HttpSettings(Protocol):
         """The key with which field rules hash values."""
 
     @property
+    def credentials_generation(self) -> int | None:
+        """Differs between a target and an endpoint whose credentials are for an earlier origin."""
+
+    @property
     def tls(self) -> CertificatesLike | None:
         """The certificates."""
 
@@ -77,6 +81,10 @@ class TargetLike(HttpSettings, Protocol):
     def withhold_from_tenants(self) -> Sequence[str]:
         """What the tenants' own URLs do not inherit."""
 
+    @property
+    def warehouse(self) -> str | None:
+        """The kind of warehouse, if the destination is one."""
+
 
 class EndpointLike(HttpSettings, Protocol):
     """A tenant's `Endpoint`."""
@@ -84,3 +92,7 @@ class EndpointLike(HttpSettings, Protocol):
     @property
     def set_by_customer(self) -> Sequence[str]:
         """The names of the parts that the customer set. An operator set all others."""
+
+    @property
+    def inherits_credentials(self) -> bool:
+        """Whether the operator has granted the destination's credentials to its URL."""

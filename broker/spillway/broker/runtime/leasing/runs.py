@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from spillway.broker.core.earlier_filters import FORGOTTEN
 from spillway.broker.core.entry import DEAD, FILTER_FAILED, FILTERED, NOT_CHOSEN, HeadAction
 from spillway.broker.core.message import count_before
 from spillway.broker.core.policy import Policy
@@ -185,6 +186,9 @@ class Runs:
         for text in [*replaced, settings.filter]:
             if not text:
                 return True
+            if text == FORGOTTEN:
+                failure = FilterError("it was changed too often while this message waited")
+                continue
             try:
                 tenant_filter = compile_filter(text)
                 self.work += (tenant_filter.unpaid + tenant_filter.cost) // PICK_MICROSECONDS

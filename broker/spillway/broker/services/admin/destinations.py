@@ -34,6 +34,7 @@ from spillway.broker.services.admin.convert.node_defaults import NO_DEFAULTS, No
 from spillway.broker.services.admin.convert.protections import destination_removals
 from spillway.broker.services.admin.convert.removals import check_removals
 from spillway.broker.services.admin.convert.sealing import Sealer
+from spillway.broker.services.admin.convert.shared_origin import replacement
 from spillway.broker.services.admin.warnings.setting_warnings import (
     DestinationChange,
     SettingWarnings,
@@ -149,7 +150,7 @@ class DestinationHandlers:
         return response
 
     async def _replace(
-        self, wanted: d.Destination, create: bool, etag: int, remove: Sequence[str]
+        self, wanted: d.Destination, etag: int, request: pb.UpdateDestinationRequest
     ) -> d.Destination:
         """Stores a destination in the place of the version that it was checked against, from which
         its sealed secrets and the expiry times of signing secrets come. An `etag` of 0 accepts any
@@ -160,13 +161,18 @@ class DestinationHandlers:
             # additional endpoints.
             check_replacement(before, wanted)
             # With an outdated etag, the caller should read again rather than confirm a removal.
-            if before is not None and etag in (0, before.revision):
+            if before is None or etag in (0, before.revision):
                 removals = destination_removals(before, wanted, self._now_ms() / 1000)
-                check_removals("destination", removals, remove)
-            sealed = self._sealer.destination(wanted, before)
+                check_removals("destination", removals, request.remove)
+                move = request.destination.move_credentials
+                sealed = replacement(self._sealer, before, wanted, request.remove, move=move)
+            else:
+                sealed = self._sealer.destination(wanted, before)
             basis = 0 if before is None else before.revision
             try:
-                return await self._meta.put(sealed, create=create, replace=True, etag=etag or basis)
+                return await self._meta.put(
+                    sealed, create=request.allow_missing, replace=True, etag=etag or basis
+                )
             except EtagMismatch:
                 # A mismatch of the caller's own etag is an error. Without one, only `basis` is
                 # outdated, so the loop builds on the newer version.
@@ -245,7 +251,7 @@ class DestinationHandlers:
         # Only this compiles the mapping; see CreateDestination.
         await self._mappings.check_destination(request.destination.http)
         before = self._meta.get(wanted.name)
-        stored = await self._replace(wanted, request.allow_missing, etag, request.remove)
+        stored = await self._replace(wanted, etag, request)
         return _updated(before, wanted, stored, self._sealer.roles, several)
 
     async def DeleteDestination(

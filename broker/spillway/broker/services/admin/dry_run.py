@@ -22,6 +22,7 @@ from spillway.broker.services.admin.convert.node_defaults import NO_DEFAULTS, No
 from spillway.broker.services.admin.convert.protections import destination_removals
 from spillway.broker.services.admin.convert.removals import check_removals
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
+from spillway.broker.services.admin.convert.shared_origin import LEAVE, replacement
 from spillway.broker.services.admin.routes import RouteHandlers, check_copies, parse_route
 from spillway.broker.services.admin.warnings.setting_warnings import (
     DestinationChange,
@@ -155,7 +156,7 @@ class DryRun:
         check_replacement(before, wanted)
         removals = destination_removals(before, wanted, self._now_ms() / 1000)
         check_removals("destination", removals, remove)
-        wanted = self._sealer.destination(wanted, before)
+        wanted = replacement(self._sealer, before, wanted, remove, move=given.move_credentials)
         stored = stored_destination(
             _applied(copy, d.PutDestination("", 0, wanted, create=True, replace=True, etag=0)),
             wanted,
@@ -166,7 +167,7 @@ class DryRun:
         http = (
             http_proto(stored.http, secrets=True)
             if stored.http is not None
-            and (builds_on_stored(stored.http) or filled.http != given.http)
+            and (builds_on_stored(stored.http) or filled.http != given.http or LEAVE in remove)
             else None
         )
         warning_texts = warnings(

@@ -148,7 +148,7 @@ class SigningSecrets:
         secret = request.signing_secret or new_signing_secret()
         now = self._now_ms() / 1000
 
-        def rotated(old: TenantSettings | None) -> TenantSettings:
+        def rotated(old: TenantSettings | None) -> TenantSettings | None:
             tenant = tenant_proto(request.tenant, old or UNSET)
             rotate(
                 tenant.http,

@@ -1,8 +1,8 @@
 """Serves AdminService.DeleteTenants.
 
-A tenant's messages outlast its settings, and then follow the destination's. They would go to the
-URL that all tenants share, and without the tenant's field rules. So a deletion warns of such a
-backlog, and purges it on request.
+A tenant's messages outlast its settings, and then follow the destination's. So a deletion is
+refused if they would go to the shared URL or with the destination's credentials in place of the
+tenant's own, unless the request says so.
 """
 
 from __future__ import annotations
@@ -16,10 +16,14 @@ from spillway.broker.core import features
 from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.queue_names import encode_subject
-from spillway.broker.core.tenant_settings import FIELD_RULES, TenantSettings
-from spillway.broker.runtime.destinations.warehouses import warehouse_of
+from spillway.broker.core.tenant_settings import CREDENTIALS, FIELD_RULES, TenantSettings
+from spillway.broker.errors import RequestError
+from spillway.broker.runtime.destinations.warehouses import needs_of, warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.services.admin.convert.field_rules import check_deletable, has_rules
+from spillway.broker.services.admin.convert.http_target import http_proto
+from spillway.broker.services.admin.convert.tenant import tenant_proto
+from spillway.broker.services.admin.convert.tenant_removals import fallbacks
 from spillway.broker.services.admin.tenant_store import CHANGE_SECONDS, TenantStore, check_names
 from spillway.broker.services.admin.tenants import TenantHandlers
 from spillway.broker.services.auth.audit import note
@@ -29,12 +33,16 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.http.customers import operator_paths
 from spillway.contract.http.fields import RULE_LISTS
+from spillway.contract.http.sealed import public_values
 from spillway.peer.v1.settings_service_pb2 import FilterTrial
 from spillway.primitives.chunks import chunks
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 
 Purge = Callable[[pb.PurgeMessagesRequest, Any], Awaitable[pb.PurgeMessagesResponse]]
+# With this in its `remove`, a request lets messages fall back to the destination's settings.
+_REMOVE = "http"
+_OPTION = f'--remove {_REMOVE}, or "{_REMOVE}" in the field remove'
 
 
 class TenantDeletion:
@@ -68,10 +76,10 @@ class TenantDeletion:
             # A deletion removes all subscriptions, so the caller needs the right to change them
             # all.
             check_subscriptions(place, ((name, None) for name in request.tenants))
-        elif place.traits & FIELD_RULES and not (request.delete_field_rules or self._shards.peer):
+        elif place.traits & CREDENTIALS and not self._shards.peer:
             # This comes before any shard deletes a tenant, as no transaction spans them.
             for tenant in await self._stored(request.destination, request.tenants):
-                check_deletable(tenant.name, tenant.http)
+                _check_deletable(place, request, tenant)
 
         response = pb.DeleteTenantsResponse()
         if isinstance(place, Destination) and not self._shards.peer:
@@ -79,7 +87,7 @@ class TenantDeletion:
         if request.validate_only:
             response.tenants = len(await self._stored(request.destination, request.tenants))
         else:
-            response.tenants = await self._delete(request, on_route=isinstance(place, Route))
+            response.tenants = await self._delete(request, place)
             note(tenants=response.tenants, names=list(request.tenants))
             if request.purge:
                 note(messages=response.purged_messages)
@@ -99,7 +107,9 @@ class TenantDeletion:
     async def _deal_with_backlogs(
         self, place: Destination, request: pb.DeleteTenantsRequest, out: pb.DeleteTenantsResponse
     ) -> None:
-        """Purges the tenants' backlogs, or warns of those that would be delivered differently."""
+        """Purges the tenants' backlogs, or warns of those that would be delivered differently.
+        Raises RequestError if one would go to the shared URL, and the request does not allow
+        that."""
         # Only syncs wait in a warehouse, and they load nothing without a connection.
         if not request.purge and (place.http is None or warehouse_of(place)):
             return
@@ -131,6 +141,9 @@ class TenantDeletion:
             if owner in settings and (
                 text := _warning(place, name, settings[owner], waiting[name])
             ):
+                is_allowed = request.validate_only or _REMOVE in request.remove
+                if name == owner and _goes_to_shared_url(place, settings[owner]) and not is_allowed:
+                    raise RequestError("tenants", f"{text}, or allow it ({_OPTION})")
                 out.backlogs.add(tenant=name, messages=waiting[name], warning=text)
 
     async def _waiting(self, place: Destination, names: list[str], exact: bool) -> dict[str, int]:
@@ -147,22 +160,22 @@ class TenantDeletion:
             if result.waiting
         }
 
-    async def _delete(self, request: pb.DeleteTenantsRequest, on_route: bool) -> int:
+    async def _delete(self, request: pb.DeleteTenantsRequest, place: Destination | Route) -> int:
         """Returns how many of the tenants had settings."""
         subjects = [encode_subject(request.destination, name) for name in request.tenants]
         counts: list[int] = []
 
         def delete(name: str, old: TenantSettings | None) -> None:
-            # A rule may have been added since the first check.
-            if old is not None and not request.delete_field_rules:
-                check_deletable(name, Endpoint.FromString(old.endpoint))
+            # The settings may have changed since the first check.
+            if old is not None and isinstance(place, Destination):
+                _check_deletable(place, request, tenant_proto(name, old))
 
         async def here(shard: int, positions: list[int]) -> None:
             rows = await self._store.change(
                 shard,
                 # A change that returns None deletes the settings.
                 {subjects[i]: partial(delete, request.tenants[i]) for i in positions},
-                subscriptions=on_route,
+                subscriptions=isinstance(place, Route),
             )
             counts.extend(bool(old) for old, _ in rows)
 
@@ -171,12 +184,39 @@ class TenantDeletion:
                 destination=request.destination,
                 tenants=[request.tenants[i] for i in positions],
                 delete_field_rules=request.delete_field_rules,
+                remove=request.remove,
             )
             response = await self._shards.at(leader, "DeleteTenants", part, timeout=CHANGE_SECONDS)
             counts.append(response.tenants)
 
         await self._store.at_leaders(subjects, here, there)
         return sum(counts)
+
+
+def _check_deletable(
+    place: Destination, request: pb.DeleteTenantsRequest, tenant: pb.Tenant
+) -> None:
+    """Raises RequestError if the deletion would expose a tenant's later messages, and the request
+    does not allow that."""
+    if not request.delete_field_rules:
+        check_deletable(tenant.name, tenant.http)
+    if place.http is None or _REMOVE in request.remove:
+        return
+    target, public = http_proto(place.http, secrets=True), public_values(needs_of(place))
+    for removal in fallbacks(target, tenant.http, Endpoint(), public):
+        raise RequestError(
+            "tenants",
+            f"deleting {tenant.name!r} would remove {removal.what}. To stop its deliveries, "
+            "disable it, or delete its endpoint (spillway tenant delete-endpoint). Otherwise "
+            f"allow this ({_OPTION})",
+        )
+
+
+def _goes_to_shared_url(place: Destination, deleted: pb.Tenant) -> bool:
+    """Returns whether the shared URL gets a backlog that now goes elsewhere, goes with other
+    credentials, or is withheld."""
+    is_different = deleted.HasField("http") or deleted.disabled or deleted.filter or deleted.events
+    return bool(place.http is not None and place.http.url and is_different)
 
 
 def _warning(place: Destination, name: str, deleted: pb.Tenant, messages: int) -> str:
@@ -192,9 +232,7 @@ def _warning(place: Destination, name: str, deleted: pb.Tenant, messages: int) -
         )
 
     effects = []
-    # With any of these, the backlog now goes elsewhere, goes with other credentials, or stays.
-    is_different = deleted.HasField("http") or deleted.disabled or deleted.filter or deleted.events
-    if place.http is not None and place.http.url and is_different:
+    if _goes_to_shared_url(place, deleted):
         effects.append("to the destination's shared URL")
     if has_rules(deleted.http):
         effects.append("without the tenant's field rules")

@@ -202,6 +202,8 @@ _SERVICES = {
         # whether the rules for customers apply.
         "UpdateTenants": Rule(_destination),
         "PatchTenants": Rule(_tenants, MANAGE),
+        "CreateEndpoint": Rule(lambda request: [(request.source, request.tenant)], MANAGE),
+        "DeleteEndpoint": Rule(lambda request: [(request.destination, request.tenant)], MANAGE),
         "DeleteTenants": Rule(_destination),
         "RotateSigningSecret": Rule(_tenant, MANAGE),
         "BeginLogin": Rule(_tenant, MANAGE),

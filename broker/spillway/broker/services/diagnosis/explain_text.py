@@ -34,7 +34,7 @@ from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.index import WaitReason
 from spillway.broker.core.scheduler.limits import slots
-from spillway.broker.core.tenant_settings import UNSET
+from spillway.broker.core.tenant_settings import DISCONNECTED, UNSET
 from spillway.broker.runtime.cpu.admission import IMPORTS, Admission
 from spillway.broker.runtime.cpu.spare_time import SpareTime
 from spillway.broker.runtime.destinations.warehouses import warehouse_of
@@ -131,6 +131,13 @@ class Causes:
                 UNSET
                 if (tenant := self._scheduler.known_tenant(subject)) is None
                 else tenant.settings
+            )
+        if settings.disabled_reason == DISCONNECTED:
+            return Cause(
+                pb.STALL_CAUSE_PAUSED,
+                "the tenant is disconnected; its messages wait",
+                "subscribe it again, or deliver only the waiting messages: spillway tenant apply "
+                f"{command_words(subject, enable=True)}",
             )
         if not settings.disabled_ms:
             return None

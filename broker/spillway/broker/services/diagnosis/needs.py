@@ -25,6 +25,7 @@ from spillway.contract.http.authentication import AUTHORIZATION, logins_of
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import AUTHENTICATION, hidden
 from spillway.contract.http.inheritance import effective
+from spillway.contract.http.origins import is_left_behind, read_endpoint
 from spillway.contract.http.sealed import is_sealed
 from spillway.contract.mapping.fields import reads_other_values, values_read_by
 from spillway.v1.admin_service_pb2 import HttpTarget, TenantDestination
@@ -57,6 +58,8 @@ class Needs:
 
         http = HttpTarget(url=destination.http.url, headers=destination.http.headers)
         http.MergeFromString(destination.http.delivery)
+        if is_left_behind(http, own):
+            own = Endpoint(url=own.url)  # The form asks for the credentials again.
         # The URL that is yet to come may be a customer's, which inherits no credentials.
         inherited = effective(http, Endpoint(set_by_customer=[URL]) if self._lacks_url else own)
         mapping = (
@@ -169,7 +172,7 @@ def add_needs(entry: TenantDestination, destination: Destination, endpoint: byte
     """
     policy = destination.policy
     if policy.needs or (destination.http is not None and destination.http.url_per_tenant):
-        needs = Needs(destination, Endpoint.FromString(endpoint))
+        needs = Needs(destination, read_endpoint(endpoint))
         entry.missing[:] = needs.missing
         if declared := needs_of(destination):
             # The portal tests whether `setup` is present, so it is set even if nothing is left to

@@ -24,6 +24,7 @@ from spillway.broker.core.queue_names import (
     split_endpoint,
     tenant_of,
 )
+from spillway.broker.core.tenant_settings import DISCONNECTED
 from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.breakers import Breakers
 from spillway.broker.runtime.replica.leader import Leader
@@ -240,7 +241,9 @@ class TenantSearch:
                 if borrows_client(own):
                     overview.grant.CopyFrom(grant_of(own.oauth2))
             overview.disabled = settings.disabled
-            overview.disabled_reason = settings.disabled_reason
+            overview.disconnected = settings.disabled_reason == DISCONNECTED
+            if settings.disabled_ms:
+                overview.disabled_reason = settings.disabled_reason
             add_needs(overview, known, settings.endpoint)
         succeeded, failed = home.state.attempts.of(subject, now)
         if succeeded or failed:

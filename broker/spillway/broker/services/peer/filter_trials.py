@@ -100,9 +100,8 @@ class FilterTrials:
                 total.waiting += result.waiting
                 total.examined += result.examined
                 total.removed += result.removed
-                # For a change with `later_events_only`, `BacklogChanges.sparing` takes this as the
-                # time up to which the old filter still applies. If it were 0 or too early, the new
-                # filter would delete waiting messages that the caller has asked to keep.
+                # `BacklogChanges.sparing` takes this as the time up to which the old filter still
+                # applies. If it were 0 or too early, the new filter would delete waiting messages.
                 total.end_ms = max(total.end_ms, result.end_ms)
         return totals, bool(missing)
 
@@ -123,7 +122,7 @@ class FilterTrials:
                 for subject, waiting in state.messages_of(list(positions)).items():
                     i = positions[subject]
                     result = response.results[i]
-                    # `BacklogChanges.describe` tries a filter only for a tenant with waiting
+                    # `BacklogChanges.check` tries a filter only for a tenant with waiting
                     # messages. With 0 here, a dry run would not warn that the change deletes any.
                     result.waiting += waiting
                     # All messages that wait now were stored before this time. See `ask` for what
@@ -174,7 +173,7 @@ class _Reader:
                     ]
                     body = held.body
                 for queue in queues:
-                    # `BacklogChanges.describe` warns that every waiting message which was not
+                    # `BacklogChanges.check` warns that every waiting message which was not
                     # examined may be deleted, too.
                     result.examined += 1
                     result.removed += _is_removed(

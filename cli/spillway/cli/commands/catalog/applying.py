@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from spillway.cli.commands.catalog.plan import Plan, Request, planned
@@ -40,7 +41,10 @@ async def apply_catalog(
     routes = [route async for route in admin.list_routes()]
     plan = planned(request, stored, routes, usual_bridge(stored.values()) or first_bridge())
 
-    results = {name: done.destination for name, done in plan.wanted.items()}
+    results = {
+        name: replace(done.destination, move_credentials=request.move_credentials)
+        for name, done in plan.wanted.items()
+    }
     remove = dict.fromkeys(results, request.remove)
     results |= await _checked(admin, plan, _differing(results.values(), stored), remove, dry_run)
     if not dry_run:

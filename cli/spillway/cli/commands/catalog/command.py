@@ -21,6 +21,7 @@ from spillway.cli.options.shared import (
     FieldFiles,
     Fields,
     Format,
+    MoveCredentials,
     Output,
     Remove,
 )
@@ -197,6 +198,7 @@ async def apply(
     fields: Fields = None,
     field_files: FieldFiles = None,
     remove: Remove = None,
+    move_credentials: MoveCredentials = False,
     reset: Annotated[
         bool, typer.Option("--reset", help="Discard your own changes to the selected destinations.")
     ] = False,
@@ -230,6 +232,7 @@ async def apply(
         texts=texts,
         reset=reset,
         remove=[*(remove or ()), *emptied_texts(texts)],
+        move_credentials=move_credentials,
     )
     async with admin_of(connection) as admin:
         await apply_catalog(

@@ -32,6 +32,7 @@ class Request:
     texts: Mapping[str, str]  # the values of --with
     reset: bool
     remove: Sequence[str] = ()  # the protections that each destination may lose
+    move_credentials: bool = False  # whether a new address of the bridge gets them
 
 
 class Plan(NamedTuple):

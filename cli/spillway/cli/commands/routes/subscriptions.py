@@ -6,6 +6,7 @@ to it. `subscribe` can also store the tenant's own URL, credentials and choice o
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +19,7 @@ from spillway.cli.options.shared import (
     DryRun,
     EventNames,
     Format,
+    MoveCredentials,
     Output,
     SourceName,
     ValueFiles,
@@ -95,16 +97,25 @@ async def subscribe(
         ),
     ] = None,
     event: EventNames = None,
+    new: Annotated[
+        bool,
+        typer.Option(
+            "--new",
+            help="Add an endpoint under the next free number, and never change an existing one.",
+        ),
+    ] = False,
+    move_credentials: MoveCredentials = False,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
-    """Enables a route's target for a tenant. Settings that you omit keep their current values.
+    """Enables a route's target for a tenant. Settings that you omit keep their current values,
+    except that credentials do not follow the URL to another origin.
 
     Once the command returns, the subscription applies to every new message. The URL, headers and
     values are stored as tenant settings in the target. To subscribe many tenants, use `tenant apply
     --file`."""
-    from spillway.client import Endpoint
+    from spillway.client import Endpoint, Subscription
 
     if url is not None and url_file is not None:
         raise typer.BadParameter("cannot be combined with --url", param_hint="--url-file")
@@ -128,15 +139,25 @@ async def subscribe(
     )
 
     async with admin_of(connection) as admin:
-        change = await admin.subscribe(
-            source,
-            tenant,
-            target,
-            filter=wanted,
-            events=chosen_events(event),
-            http=http,
-            dry_run=dry_run,
-        )
+        events = chosen_events(event)
+        if new:
+            subscription = Subscription(wanted or "", http=http, events=tuple(events or ()))
+            change = await admin.create_endpoint(
+                source, tenant, target, subscription, dry_run=dry_run
+            )
+            target += change.name.removeprefix(tenant)
+            change = dataclasses.replace(change, name=tenant)
+        else:
+            change = await admin.subscribe(
+                source,
+                tenant,
+                target,
+                filter=wanted,
+                events=events,
+                http=http,
+                move_credentials=move_credentials,
+                dry_run=dry_run,
+            )
         _report(change, source, target, "subscribes to", "already subscribes to", dry_run, output)
 
 
@@ -146,14 +167,17 @@ async def unsubscribe(
     source: SourceName,
     tenant: Tenant,
     target: Target,
+    drain: Annotated[
+        bool, typer.Option("--drain", help="Still deliver the copies that are already queued.")
+    ] = False,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
 ) -> None:
-    """Disables a route's target for a tenant. Succeeds even if the tenant was not subscribed.
+    """Disconnects a tenant from a route's target. Succeeds even if the tenant was not subscribed.
 
-    Copies that are already queued are still delivered, unless you `purge` them. The tenant's URL
-    and credentials remain in the target until you run `tenant delete`."""
-    change = await admin.unsubscribe(source, tenant, target, dry_run=dry_run)
+    Deliveries stop. The queued copies, the chosen events, the URL and the credentials are kept
+    until you `subscribe` it again, or run `tenant delete-endpoint`."""
+    change = await admin.unsubscribe(source, tenant, target, drain=drain, dry_run=dry_run)
     _report(
         change, source, target, "no longer subscribes to", "has no subscription to", dry_run, output
     )

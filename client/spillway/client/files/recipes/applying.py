@@ -30,7 +30,12 @@ from spillway.contract.http.secrets import SEALED
 # This file lies beside the recipes, and another beside the catalog's declarations. It maps release
 # -> name -> table, oldest first; `make released` adds to it.
 RELEASED = Path(__file__).with_name("released.json")
-_SET_BY_NODES = ("http.aws.external_id", "http.signing_secret_ends", "http.hash_key")
+_SET_BY_NODES = (
+    "http.aws.external_id",
+    "http.signing_secret_ends",
+    "http.hash_key",
+    "http.credentials_generation",
+)
 # What the operator of a new destination should look at, even if it is just what the recipe says.
 _ALWAYS_SHOWN = (
     "dedup_window",

@@ -17,8 +17,14 @@ from spillway.broker.core.earlier_filters import earlier_filters
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.queue_names import Subject, encode_subject
 from spillway.broker.core.rows import decode_settings
-from spillway.broker.core.tenant_settings import UNSET, TenantSettings
-from spillway.broker.errors import EtagMismatch, NotFound, PermissionDenied, RequestError
+from spillway.broker.core.tenant_settings import DISCONNECTED, UNSET, TenantSettings
+from spillway.broker.errors import (
+    AlreadyExists,
+    EtagMismatch,
+    NotFound,
+    PermissionDenied,
+    RequestError,
+)
 from spillway.broker.runtime.destinations.warehouses import needs_of, warehouse_of
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.broker.services.admin.convert.customer_parts import (
@@ -26,12 +32,13 @@ from spillway.broker.services.admin.convert.customer_parts import (
     check_further_endpoint,
     keep_marks,
 )
-from spillway.broker.services.admin.convert.customer_secrets import (
-    follow_url,
-    keep_signed,
-    names_secrets,
-)
 from spillway.broker.services.admin.convert.differences import differences
+from spillway.broker.services.admin.convert.endpoint_steps import (
+    check_unused,
+    connected,
+    deleted,
+    disconnected,
+)
 from spillway.broker.services.admin.convert.endpoints import (
     check_nothing_dropped,
     no_longer_signed,
@@ -48,24 +55,40 @@ from spillway.broker.services.admin.convert.field_rules import (
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.inherited_credentials import (
     customer_url_warnings,
+    left_behind,
     tenant_warnings,
+    withheld_credentials,
 )
 from spillway.broker.services.admin.convert.kept_headers import kept_headers
 from spillway.broker.services.admin.convert.oauth_grants import check_lender
-from spillway.broker.services.admin.convert.patches import Path, patched
+from spillway.broker.services.admin.convert.patches import WHOLE, Path, patched
 from spillway.broker.services.admin.convert.reloads import tenant_reloads
+from spillway.broker.services.admin.convert.removals import check_removals
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.convert.signature import without_key
 from spillway.broker.services.admin.convert.subscriptions import switches
 from spillway.broker.services.admin.convert.tenant import etag_of, parse_tenant, tenant_proto
+from spillway.broker.services.admin.convert.tenant_origin import (
+    follow_origin,
+    keep_signing_secrets,
+    needs_first_secret,
+    restore_hidden_secrets,
+)
+from spillway.broker.services.admin.convert.tenant_removals import (
+    fallbacks,
+    omitted_secret,
+    omitted_settings,
+    omitted_subscriptions,
+)
 from spillway.broker.services.diagnosis.needs import Needs
 from spillway.broker.services.rpc.fields import entry
 from spillway.contract.http.authentication import borrows_client
 from spillway.contract.http.customers import URL
 from spillway.contract.http.fields import PRIVATE_ADDRESSES
-from spillway.contract.http.guard import remove_guard
-from spillway.contract.http.inheritance import effective, inheritable_groups
+from spillway.contract.http.guard import ORIGINS, add_guard, remove_guard
+from spillway.contract.http.inheritance import effective
 from spillway.contract.http.sealed import Owner, public_values, signing_secret_id
+from spillway.contract.warehouse_needs import plain_values
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 
@@ -83,13 +106,15 @@ class TenantEdit(NamedTuple):
     checked_at: int = 0
     # The subscriptions that the route does not offer, each with the error for it.
     refused: Mapping[str, str] = MappingProxyType({})
-    # This becomes the signing secret if the change brings a customer's new URL without one.
+    # This becomes the signing secret if the change brings a new receiver without one.
     spare_secret: str = ""
-    # With `later_events_only`: all waiting messages of the tenant were stored before this time. It
-    # is 0 if none waits.
+    # All waiting messages of the tenant were stored before this time, and are spared from a new
+    # filter. It is 0 if none is to be spared.
     backlog_end_ms: int = 0
     # For an additional endpoint with field rules: the stored key of its tenant.
     owner_hash_key: str = ""
+    # What happens to the endpoint, if the change comes with one of a subscription.
+    step: pb.EndpointStep.ValueType = pb.ENDPOINT_STEP_UNSPECIFIED
 
     @property
     def place_name(self) -> str:
@@ -108,28 +133,45 @@ def stored_settings(
     request: pb.PatchTenantsRequest,
     paths: list[Path],
     old: TenantSettings | None,
-) -> TenantSettings:
-    """Returns a tenant's settings after a change, as they are stored. Raises as `new_settings`, or
-    Unavailable during an upgrade."""
-    owner = Owner(item.place_name, item.given.name)
-    # An operator may send in clear a customer's secret that is stored sealed. It must count as
-    # unchanged, or that part would become the operator's.
-    if old is not None and not request.as_customer:
-        item = item._replace(given=sealer.recognized(owner, item.given, old))
-    public = public_values(needs_of(item.place)) if isinstance(item.place, Destination) else []
-    return sealer.tenant(item.field, owner, new_settings(item, request, paths, old), old, public)
+) -> TenantSettings | None:
+    """Returns a tenant's settings after a change, as they are stored, or None if it has none left.
+    Raises RequestError, PermissionDenied, or Unavailable during an upgrade."""
+    _check_conditions(item, request, old)
+    if isinstance(item.place, Route):
+        return _new_subscriptions(item, request, paths, old or UNSET)
+    if item.step == pb.ENDPOINT_STEP_DISCONNECT and not item.given.http.ByteSize():
+        return disconnected(old or UNSET)
+
+    place, owner = item.place, Owner(item.place.name, item.given.name)
+    target = pb.HttpTarget() if place.http is None else http_proto(place.http, secrets=True)
+    if item.step == pb.ENDPOINT_STEP_DELETE:
+        new = deleted(
+            item.field, old or UNSET, by_customer=request.as_customer, shared_url=bool(target.url)
+        )
+    else:
+        # An operator may send in clear a customer's secret that is stored sealed. It must count as
+        # unchanged, or that part would become the operator's.
+        if old is not None and not request.as_customer:
+            item = item._replace(given=sealer.recognized(owner, item.given, old))
+        new = _after_step(item, _new_settings(item, place, target, request, paths, old))
+    if new is None:
+        return None
+    new = sealer.tenant(item.field, owner, new, old, public_values(needs_of(place)))
+    return _guarded(target, new)
 
 
-def new_settings(
-    item: TenantEdit, request: pb.PatchTenantsRequest, paths: list[Path], old: TenantSettings | None
-) -> TenantSettings:
-    """Returns a tenant's settings after a change. Raises RequestError, PermissionDenied."""
-    field, place, given = item.field, item.place, item.given
+def _check_conditions(
+    item: TenantEdit, request: pb.PatchTenantsRequest, old: TenantSettings | None
+) -> None:
+    """Raises unless the stored settings are what the request expects."""
+    field, given = item.field, item.given
     if given.etag and (old is None or given.etag != etag_of(old)):
         raise EtagMismatch(
             f"{field}.etag",
             f"{given.etag[:40]} is not current: the tenant was changed concurrently; read it again",
         )
+    if given.must_not_exist and old is not None:
+        raise AlreadyExists(f"{field}.name", f"{given.name!r} has settings here already")
     # `tenant_changes` sets this flag for a token with a pattern like `acme-*`, which could
     # otherwise invent tenants until the disk is full. `oauth_flow` sets it so that a deleted tenant
     # does not come back.
@@ -139,6 +181,87 @@ def new_settings(
             f"{given.name!r} has no settings here yet; they must be created by an operator, or "
             "with a token that names this tenant",
         )
+    if item.step == pb.ENDPOINT_STEP_CREATE:
+        check_unused(field, old or UNSET)
+
+
+def _after_step(item: TenantEdit, settings: TenantSettings) -> TenantSettings:
+    if item.step == pb.ENDPOINT_STEP_DISCONNECT:
+        return disconnected(settings)
+    return connected(settings) if item.step else settings
+
+
+def _guarded(target: pb.HttpTarget, settings: TenantSettings) -> TenantSettings:
+    """Adds the guard that keeps an older dispatcher from sending the destination's credentials to a
+    URL without a grant."""
+    endpoint = Endpoint.FromString(settings.endpoint)
+    if not (endpoint.needs_grant and withheld_credentials(target, endpoint)):
+        return settings
+    add_guard(endpoint, [ORIGINS])
+    return replace(settings, endpoint=endpoint.SerializeToString(deterministic=True))
+
+
+def _new_subscriptions(
+    item: TenantEdit, request: pb.PatchTenantsRequest, paths: list[Path], old: TenantSettings
+) -> TenantSettings:
+    """Returns a tenant's settings on a route after a change."""
+    field, given = item.field, item.given
+    before = tenant_proto(given.name, old)
+    tenant = patched(before, given, paths)
+    for descriptor, _ in tenant.ListFields():
+        if descriptor.name not in ("name", "subscriptions"):
+            raise RequestError(
+                f"{field}.{descriptor.name}",
+                f"cannot be set on {item.place_name!r}, which is a route; set it in a target, or "
+                "in a subscription",
+            )
+    for name, subscription in sorted(given.subscriptions.items()):
+        if subscription.must_not_exist and name in before.subscriptions:
+            raise AlreadyExists(
+                entry(f"{field}.subscriptions", name), "exists already; change it, or add another"
+            )
+    for subscription in tenant.subscriptions.values():
+        for name in ("event_patterns", "etag", "must_not_exist", "keep_disabled"):
+            subscription.ClearField(name)  # type: ignore[arg-type]
+
+    check_removals(field, omitted_subscriptions(before, tenant, paths), request.remove)
+    # Without its choices, a subscription that is turned on again would get all events.
+    for name, subscription in before.subscriptions.items():
+        is_removed = {"subscriptions", f"subscriptions.{name}"}.intersection(request.remove)
+        has_choices = subscription.events or subscription.filter
+        if name not in tenant.subscriptions and has_choices and not is_removed:
+            tenant.subscriptions[name].CopyFrom(subscription)
+            tenant.subscriptions[name].disabled = True
+
+    # A subscription that the route no longer offers may stay as it is, or be disabled. Otherwise
+    # the tenant could not be written back as it was read.
+    for name, why in sorted(item.refused.items()):
+        if (wanted := tenant.subscriptions.get(name)) is not None and (
+            name not in before.subscriptions
+            or wanted.http.ByteSize()
+            or not (wanted.disabled or wanted == before.subscriptions[name])
+        ):
+            raise RequestError(entry(f"{field}.subscriptions", name), why)
+    for subscription in tenant.subscriptions.values():
+        # URLs and credentials are stored in the target, and not on the route.
+        subscription.ClearField("http")
+    new = parse_tenant(field, tenant, old)
+    # By this, `RouteTable.is_behind` notices that its node has not yet heard of a subscribed
+    # target. The producer must then retry, where the target would otherwise silently get no copy.
+    checked_at = item.checked_at if new.subscriptions != old.subscriptions else 0
+    return replace(new, checked_at=max(old.checked_at, checked_at))
+
+
+def _new_settings(
+    item: TenantEdit,
+    place: Destination,
+    target: pb.HttpTarget,
+    request: pb.PatchTenantsRequest,
+    paths: list[Path],
+    old: TenantSettings | None,
+) -> TenantSettings:
+    """Returns a tenant's settings in a destination after a change. `target` is that of `place`."""
+    field, given = item.field, item.given
     before = tenant_proto(given.name, old or UNSET)
     tenant = patched(before, given, paths)
     # This reads the guards, so it must come before their removal. Without it, an older client that
@@ -147,43 +270,6 @@ def new_settings(
     # Guards are entries of `secrets` that nodes add to stop older programs. `Sealer` adds them
     # anew.
     remove_guard(tenant.http)
-    if isinstance(place, Route):
-        for subscription in tenant.subscriptions.values():
-            subscription.ClearField("event_patterns")
-        for other in (
-            descriptor.name
-            for descriptor, _ in tenant.ListFields()
-            if descriptor.name not in ("name", "subscriptions")
-        ):
-            raise RequestError(
-                f"{field}.{other}",
-                f"cannot be set on {place.source!r}, which is a route; set it in a target, or in a "
-                "subscription",
-            )
-        # A subscription that the route no longer offers may stay as it is, or be disabled.
-        # Otherwise the tenant could not be written back as it was read.
-        for name, why in sorted(item.refused.items()):
-            if (wanted := tenant.subscriptions.get(name)) is not None and (
-                name not in before.subscriptions
-                or wanted.http.ByteSize()
-                or not (wanted.disabled or wanted == before.subscriptions[name])
-            ):
-                raise RequestError(entry(f"{field}.subscriptions", name), why)
-        for subscription in tenant.subscriptions.values():
-            # URLs and credentials are stored in the target, and not on the route.
-            subscription.ClearField("http")
-        old = old or UNSET
-        new = parse_tenant(field, tenant, old)
-        return replace(
-            new,
-            # By this, `RouteTable.is_behind` notices that its node has not yet heard of a
-            # subscribed target. The producer must then retry, where the target would otherwise
-            # silently get no copy.
-            checked_at=max(
-                old.checked_at, item.checked_at if new.subscriptions != old.subscriptions else 0
-            ),
-        )
-
     if tenant.subscriptions:
         raise RequestError(
             f"{field}.subscriptions",
@@ -201,54 +287,15 @@ def new_settings(
     # A portal link may not give a tenant its own URL where all share one. That URL would use the
     # concurrency that all tenants share, and failures of the shared URL would never trip the
     # destination's circuit breaker again.
-    if (
-        request.keep_shared_url
-        and place.http is not None
-        and place.http.url
-        and tenant.http.url
-        and not before.http.url
-    ):
+    if request.keep_shared_url and target.url and tenant.http.url and not before.http.url:
         raise PermissionDenied(
             f"{field}.http.url: all tenants of this destination share its URL; only an operator "
             "can set a different URL for a tenant"
         )
-    # This changes `tenant.http`. Hidden signing secrets that were written back become the real ones
-    # again, or `parse_tenant` would refuse them. On a return to the shared URL it drops them, or
-    # they would sign in place of the destination's.
-    follow_url(
-        before.http, tenant.http, given.http, place.http is not None and bool(place.http.url)
-    )
-    # `auth.rules` only checks that the caller may manage the tenant, so which fields a customer may
-    # change is decided here. Both branches also rewrite `tenant.http.set_by_customer`, by which
-    # dispatchers withhold the destination's credentials from a customer's URL.
-    if request.as_customer:
-        target = pb.HttpTarget() if place.http is None else http_proto(place.http, secrets=True)
-        check_and_mark(field, before, tenant, given, target)
-        if suffix:
-            check_further_endpoint(field, None if old is None else before, tenant, target)
-    else:
-        keep_marks(field, before.http, tenant.http, given.http)
-    # Rules also stay while the destination has no `http`, as it may get that back. It then gets a
-    # key, too.
-    settle_rules(
-        f"{field}.http",
-        before.http,
-        tenant.http,
-        given.http,
-        paths,
-        customer=request.as_customer,
-        has_etag=bool(given.etag),
-    )
-    inherits = has_rules(tenant.http) and (
-        place.http is None or bool(http_proto(place.http, secrets=True).hash_key)
-    )
-    keep_hash_key(before.http, tenant.http, inherits=inherits, owner_key=item.owner_hash_key)
-    # A change that merely leaves out the signing secrets must not make a customer's URL unsigned.
-    # They are removed only if the mask names them, or if an operator's etag shows that it has read
-    # them.
-    if not names_secrets(paths) and (request.as_customer or not given.etag):
-        # A warehouse gets no requests, so it needs no first secret.
-        keep_signed(before.http, tenant.http, "" if warehouse_of(place) else item.spare_secret)
+
+    _settle_endpoint(item, place, target, request, paths, before, tenant)
+    if request.as_customer and suffix:
+        check_further_endpoint(field, None if old is None else before, tenant, target)
     settings = parse_tenant(field, tenant, old or UNSET, warehouse_of(place))
     if place.http is None and not has_only_stored_rules(before.http, tenant.http):
         raise RequestError(
@@ -258,19 +305,74 @@ def new_settings(
         )
     # A tenant borrows if it has only an OAuth grant, and uses the destination's OAuth client.
     if place.http is not None and (borrows_client(tenant.http) or borrows_client(before.http)):
-        check_lender(
-            f"{field}.http.oauth2",
-            before.http,
-            tenant.http,
-            http_proto(place.http, secrets=True),
-            request.as_customer,
-        )
+        check_lender(f"{field}.http.oauth2", before.http, tenant.http, target, request.as_customer)
+
+    # A tenant that is disabled by name stays so when it is connected again.
+    disables = paths is not WHOLE and patched(pb.Tenant(), given, paths).disabled
+    stays_disconnected = before.disabled_reason == DISCONNECTED and tenant.disabled and not disables
     return replace(
-        # `parse_tenant` leaves `earlier` empty. Without it, `leasing.runs` would apply only the new
-        # filter, and delete waiting messages that `later_events_only` was to spare.
         settings,
+        disabled_reason=DISCONNECTED if stays_disconnected else "",
+        # Without these, `leasing.runs` would apply only the new filter, and delete waiting messages
+        # that were confirmed under the old one.
         earlier=earlier_filters(old or UNSET, settings.filter, item.backlog_end_ms),
     )
+
+
+def _settle_endpoint(
+    item: TenantEdit,
+    place: Destination,
+    target: pb.HttpTarget,
+    request: pb.PatchTenantsRequest,
+    paths: list[Path],
+    before: pb.Tenant,
+    tenant: pb.Tenant,
+) -> None:
+    """Completes `tenant.http` after a change: which credentials follow its URL, which parts are the
+    customer's, and what stays although the change leaves it out. Raises if the caller may not make
+    the change, or if it removes something without saying so."""
+    field, given, old, new = item.field, item.given, before.http, tenant.http
+    # What the request names is cleared if it is empty. Otherwise that is taken for an omission.
+    named = {path.fields[-1].name for path in paths}
+    named.update(path.removeprefix("http.") for path in request.remove)
+    supplied = patched(pb.Tenant(), given, paths).http
+    remove_guard(supplied)
+    public = {*public_values(needs_of(place))}
+    if target.warehouse:
+        public |= plain_values(target.warehouse)
+
+    restore_hidden_secrets(old, new, supplied)
+    if old.inherits_credentials and "inherits_credentials" not in named:
+        new.inherits_credentials = True
+    is_other = follow_origin(target, old, new, supplied, public, move=request.move_credentials)
+    if not is_other and "signing_secrets" not in named:
+        keep_signing_secrets(old, new)
+
+    # `auth.rules` only checks that the caller may manage the tenant, so which fields a customer may
+    # change is decided here. Both branches also rewrite `set_by_customer`, by which dispatchers
+    # withhold the destination's credentials from a customer's URL.
+    if request.as_customer:
+        check_and_mark(field, before, tenant, given, target)
+    else:
+        keep_marks(field, old, new, given.http)
+    if URL in new.set_by_customer:
+        new.inherits_credentials = False
+    # Rules also stay while the destination has no `http`, as it may get that back. It then gets a
+    # key, too.
+    settle_rules(f"{field}.http", old, new, given.http, named, customer=request.as_customer)
+    inherits = has_rules(new) and (place.http is None or bool(target.hash_key))
+    keep_hash_key(old, new, inherits=inherits, owner_key=item.owner_hash_key)
+
+    removals = [*fallbacks(target, old, new, public)]
+    removals += omitted_settings(before, tenant, paths, customer=request.as_customer)
+    if not is_other:
+        removals += omitted_secret(old, new, paths)
+    check_removals(field, removals, request.remove)
+
+    # A warehouse gets no requests, so it needs no signing secret.
+    may_sign = item.spare_secret and not target.warehouse and "signing_secrets" not in named
+    if may_sign and needs_first_secret(target, old, new):
+        new.signing_secrets.append(item.spare_secret)
 
 
 def new_choices(item: TenantEdit, paths: list[Path], old: TenantSettings) -> TenantSettings:
@@ -331,6 +433,12 @@ def described(
     new = decode_settings(new_row)
     if isinstance(item.place, Route):
         change.differences.extend(switches(old.subscriptions, new.subscriptions))
+        was_on, is_on = (
+            {one.target for one in settings.subscriptions if not one.disabled}
+            for settings in (old, new)
+        )
+        change.connected.extend(sorted(is_on - was_on))
+        change.disconnected.extend(sorted(was_on - is_on))
         return change
 
     http = None if item.place.http is None else http_proto(item.place.http, secrets=True)
@@ -348,7 +456,9 @@ def described(
             "since"
         ):
             change.warnings.extend(tenant_reloads(old, new, item.place.policy.consent_categories))
-        if before.http.signing_secrets and not tenant.http.signing_secrets:
+        if http is not None:
+            change.warnings.extend(left_behind(http, before.http, tenant.http))
+        if before.http.signing_secrets and not tenant.http.signing_secrets and tenant.http.url:
             signed = http is not None and effective(http, tenant.http).target.signing_secrets
             signing = "signed with the destination's secrets" if signed else "not signed"
             change.warnings.append(no_longer_signed("http.signing_secrets", signing))
@@ -359,7 +469,7 @@ def described(
         if URL in tenant.http.set_by_customer:
             change.warnings.extend(customer_url_warnings(http, tenant.http))
         elif not customer:
-            withheld = PRIVATE_ADDRESSES not in inheritable_groups(http)
+            withheld = PRIVATE_ADDRESSES in http.withhold_from_tenants
             change.warnings.extend(
                 unreachable("http.url", tenant.http.url, http.allow_private_addresses, withheld)
             )

@@ -103,6 +103,8 @@ def check_and_mark(field: str, old: Tenant, new: Tenant, given: Tenant, target: 
 
     field = f"{field}.http"
     _check_mapping(f"{field}.mapping", old.http, new.http, given.http)
+    if new.http.inherits_credentials and not old.http.inherits_credentials:
+        raise _denied(f"{field}.inherits_credentials", _ONLY_OPERATORS)
     before, after, sent = _parts(old.http), _parts(new.http), _parts(given.http)
     # The customer chooses a part by sending all of it, by adding it, or by changing one of its own.
     # Changing only a piece of an operator's part does not make the rest the customer's.
@@ -192,6 +194,19 @@ def check_and_mark(field: str, old: Tenant, new: Tenant, given: Tenant, target: 
                 "URL",
             )
     _check_signing(f"{field}.signing_secrets", old.http, new.http, bool(target.url))
+
+
+def operator_parts_of(http: Endpoint) -> list[str]:
+    """Returns the parts of an endpoint that an operator has set."""
+    return sorted(_parts(http).keys() - http.set_by_customer)
+
+
+def lost_parts(old: Endpoint, new: Endpoint) -> list[str]:
+    """Returns the customer's parts that an operator's change removes or replaces."""
+    before, after = _parts(old), _parts(new)
+    return [
+        part for part in old.set_by_customer if part in before and before[part] != after.get(part)
+    ]
 
 
 def check_further_endpoint(field: str, old: Tenant | None, new: Tenant, target: HttpTarget) -> None:

@@ -10,10 +10,9 @@ result, which these functions change in place.
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Collection
 
 from spillway.broker.errors import PermissionDenied, RequestError
-from spillway.broker.services.admin.convert.patches import Path
 from spillway.broker.services.diagnosis.rule_warnings import several_path_warnings
 from spillway.contract.field_paths import is_path, paths_of_rule
 from spillway.contract.http.customers import is_rule_part, operator_paths, rule_part
@@ -131,13 +130,13 @@ def settle_rules(
     old: Endpoint,
     new: Endpoint,
     given: Endpoint,
-    mask: Sequence[Path],
+    named_fields: Collection[str],
     *,
     customer: bool,
-    has_etag: bool,
 ) -> None:
     """Keeps the rules that a change merely leaves out, and lists the customer's in
-    `set_by_customer`. Raises PermissionDenied."""
+    `set_by_customer`. `named_fields` are those that the request names in its mask or in `remove`.
+    Raises PermissionDenied."""
     if customer and given.hash_key not in _NO_KEY:
         raise PermissionDenied(f"{field}.hash_key: only an operator can set this; leave it out")
 
@@ -145,13 +144,12 @@ def settle_rules(
     for name in RULE_LISTS:
         if not (getattr(old, name) or getattr(new, name)):
             continue
-        named = any(path.fields[-1].name == name for path in mask)
+        named = name in named_fields
         if customer:
             theirs = _after_customer(field, name, old, new, named)
         else:
-            # A file that predates a rule must not reveal the field. An etag shows that the
-            # operator has read the rules.
-            if not (getattr(new, name) or named or has_etag):
+            # A file that predates a rule must not reveal the field.
+            if not (getattr(new, name) or named):
                 getattr(new, name).extend(_without_marked(name, old, given))
             theirs = _after_operator(name, old, new, given, named)
         marks.update(rule_part(name, path) for path in theirs)

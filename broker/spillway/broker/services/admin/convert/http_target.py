@@ -25,7 +25,6 @@ from spillway.broker.services.admin.convert.endpoints import (
     unresolved,
 )
 from spillway.broker.services.admin.convert.field_rules import several_paths
-from spillway.broker.services.admin.convert.inherited_credentials import destination_warnings
 from spillway.broker.services.admin.convert.kept_headers import kept_headers
 from spillway.broker.services.admin.convert.reloads import destination_reloads
 from spillway.broker.services.admin.convert.signature import check_signature, without_key
@@ -272,8 +271,6 @@ def warnings(
             "tenants and apply that file with --dry-run"
         )
 
-    if http.url_per_tenant or traits & URLS:
-        found += destination_warnings(field, http_proto(http, secrets=False))
     if not delivery.omit_message_headers:
         found += kept_headers(field, delivery.mapping)
     if delivery.HasField("signature"):

@@ -1,7 +1,7 @@
-"""Warns of what tenants' own URLs get from their destination. Customers often choose these URLs,
-and could then collect the destination's credentials, or reach the dispatcher's network (SSRF).
+"""Warns of what a tenant's own URL does not get: the destination's credentials, or those that the
+tenant had at another origin.
 
-The warnings go into the responses to changes of destinations and tenants. Nothing is refused here.
+The warnings go into the responses to changes of tenants. Nothing is refused here.
 `contract.http.inheritance` decides what is inherited.
 
 `values` are named texts that mappings can read, and so can a batch's wrapper, which is the JSON
@@ -20,11 +20,12 @@ from spillway.contract.http.fields import (
     AUTHENTICATION,
     CREDENTIALS,
     FIELDS,
-    PRIVATE_ADDRESSES,
+    built_like,
     given,
 )
 from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.inheritance import Effective, at_token_url, effective
+from spillway.contract.http.origins import origin_of
 from spillway.contract.http.sealed import is_sealed
 from spillway.contract.http.secrets import wrapper_names
 from spillway.v1.admin_service_pb2 import HttpTarget
@@ -35,35 +36,53 @@ NAMED_MAX = 3
 # These fields have their own wording or handling. Any other credential is warned of by the name of
 # its field, so a new one cannot be forgotten.
 _WORDED = {URL, "headers", "values", "secrets", TLS, *AUTHENTICATION}
-# This stands for a tenant that has a URL and replaces nothing, and so inherits the most.
-_ANY_TENANT = Endpoint(url="https://")
 
 
-def destination_warnings(field: str, http: HttpTarget) -> list[str]:
-    """Returns the warnings for a destination whose tenants have URLs, or will."""
-    inherited = effective(http, _ANY_TENANT)
-    return _warnings(field, "a tenant's own URL", inherited, _credentials(inherited), _ANY_TENANT)
+def withheld_credentials(http: HttpTarget, own: Endpoint) -> list[str]:
+    """Names the destination's credentials that a tenant's own URL or token URL would get only with
+    a grant."""
+    granted = built_like(own, given(own) | {"inherits_credentials": True})
+    actual, possible = effective(http, own), effective(http, granted)
+    names = [name for name in _credentials(possible) if name not in _credentials(actual)]
+    if possible.inheritable.batch.wrapper != actual.inheritable.batch.wrapper:
+        names.append("the wrapper of batches")
+    if not own.url and any(login.server_url for login in logins_of(own)):
+        actual, possible = at_token_url(actual), at_token_url(possible)
+        names += _certificate(possible) if not _certificate(actual) else []
+    return names
 
 
 def tenant_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
-    """Returns the warnings for a tenant of this destination."""
-    if own.url:
-        inherited = effective(http, own)
-        return _warnings("http.url", "this URL", inherited, _credentials(inherited), own)
-    # Even without a URL of its own, a tenant's credentials may name a server, which could get the
-    # destination's client certificate. A server that a customer has named gets nothing of the
-    # operator's, so it needs no warning.
-    for credentials in logins_of(own):
-        if credentials.server_url and credentials.name not in own.set_by_customer:
-            inherited = at_token_url(effective(http, own))
-            return _warnings(
-                f"http.{credentials.name}.{credentials.kind.server}",
-                "this URL",
-                inherited,
-                _certificate(inherited),
-                own,
-            )
-    return []
+    """Returns the warnings for a tenant whose URL, if it has one, an operator chose."""
+    if not (withheld := withheld_credentials(http, own)):
+        return []
+    return [
+        f"http: the destination's credentials ({', '.join(withheld)}) are not sent to the tenant's "
+        "own server; if it needs them and you trust it, set http.inherits_credentials"
+    ]
+
+
+def left_behind(http: HttpTarget, old: Endpoint, new: Endpoint) -> list[str]:
+    """Returns a warning if a change has removed credentials along with their origin."""
+    before, after = (origin_of(endpoint.url or http.url) for endpoint in (old, new))
+    kept = _own_credentials(new)
+    lost = [name for name in _own_credentials(old) if name not in kept]
+    if not lost or not after or before in ("", after):
+        return []
+    return [
+        f"http.url: the credentials for {before} ({', '.join(lost)}) are removed, because the URL "
+        "has another origin; enter those for the new URL, or say that the receiver has moved "
+        "(--move-credentials) in the change of the URL"
+    ]
+
+
+def _own_credentials(own: Endpoint) -> list[str]:
+    return [
+        *(f"header {name}" for name in sorted(own.headers)),
+        *(f"value {name}" for name in sorted({*own.values, *own.secrets})),
+        *(credentials.name for credentials in logins_of(own)),
+        *[TLS] * own.HasField("tls"),
+    ]
 
 
 def customer_url_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
@@ -92,37 +111,6 @@ def customer_url_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
         warnings.append(
             "http.url: a customer chose this URL, and it receives what an operator set for the "
             f"tenant ({', '.join(operator_parts)})"
-        )
-    return warnings
-
-
-def _warnings(
-    field: str,
-    which_url: str,
-    inherited: Effective[HttpTarget, Endpoint],
-    credentials: list[str],
-    own: Endpoint,
-) -> list[str]:
-    def remedy(what: str) -> str:
-        return (
-            f'if customers choose their URLs, add "{what}" to the destination\'s '
-            "http.withhold_from_tenants"
-        )
-
-    warnings = []
-    # A tenant also gets a secret of the destination by having the same reference. The warning names
-    # only the reference.
-    if exposed := credentials + sorted(
-        set(own.secrets.values()).intersection(inherited.inheritable.secrets.values())
-    ):
-        warnings.append(
-            f"{field}: {which_url} gets the destination's credentials ({', '.join(exposed)}); "
-            f"{remedy(CREDENTIALS)}"
-        )
-    if inherited.inheritable.allow_private_addresses:
-        warnings.append(
-            f"{field}: {which_url} may lead to private addresses, because the destination has "
-            f"allow_private_addresses; {remedy(PRIVATE_ADDRESSES)}"
         )
     return warnings
 

@@ -20,8 +20,8 @@ from spillway.v1.admin_service_pb2 import Subscription, Tenant
 ALL = "*"
 # Every path is applied to every tenant of a request, so their number is bounded.
 PATHS_MAX = 256
-# No patch changes these fields: they name the tenant, or nodes set them.
-_FIXED = ("name", "etag", "disabled_time", "disabled_reason", "event_patterns")
+# No patch changes these fields: they name the tenant, are conditions, or nodes set them.
+_FIXED = ("name", "etag", "must_not_exist", "disabled_time", "disabled_reason", "event_patterns")
 # Matches what follows `subscriptions.`. The groups are the target in backticks, the target without
 # them, a field of the subscription, and anything deeper, which is refused.
 _SUBSCRIPTION = re.compile(
@@ -47,7 +47,6 @@ def parse_mask(mask: Sequence[str]) -> list[Path]:
     """Returns the paths of a mask. Raises RequestError."""
     check_size("update_mask", len(mask), PATHS_MAX, "entries")
     paths = [_parse_path(f"update_mask[{i}]", text) for i, text in enumerate(mask) if text != ALL]
-    # Only for WHOLE may `tenant_changes` check a request without a dry run at the leaders.
     return WHOLE if ALL in mask else paths
 
 
@@ -109,15 +108,14 @@ def _set_in(message: Any, above: tuple[FieldDescriptor, ...]) -> Iterator[Path]:
     for field, value in message.ListFields():
         fields = (*above, field)
         if field.name == "subscriptions":
-            # Naming a subscription always sets `disabled`, and so switches it on by default. Its
+            # Naming a subscription sets `disabled`, and so switches it on by default. Its
             # filter and events stay unless new ones are given.
-            parts = [part for part in Subscription.DESCRIPTOR.fields if part.name not in _FIXED]
-            yield from (
-                Path(fields, key, part)
-                for key in sorted(value)
-                for part in parts
-                if part.name not in ("filter", "events") or getattr(value[key], part.name)
-            )
+            for key, subscription in sorted(value.items()):
+                names = [name for name in ("filter", "events") if getattr(subscription, name)]
+                if subscription.disabled or not subscription.keep_disabled:
+                    names.append("disabled")
+                for name in (*names, "http"):
+                    yield Path(fields, key, Subscription.DESCRIPTOR.fields_by_name[name])
         elif _is_map(field):
             yield from (Path(fields, key) for key in sorted(value))
         elif _parts(field) and (not above or value.ByteSize()):

@@ -138,14 +138,6 @@ class Sealer:
         )
         return tenant
 
-    def may_refuse(self, http: Endpoint) -> bool:
-        """Returns whether the method `tenant` may refuse an endpoint that is otherwise valid.
-
-        `tenant_changes` then has the leaders make a dry run, as its own check does not seal.
-        Otherwise one shard could refuse a tenant after others have stored theirs.
-        """
-        return has_sealed(http.SerializeToString()) or listed_secrets(http) > SEALED_MAX
-
     def _stored(
         self, field: str, owner: Owner, http: H, before: H, public: Collection[str] = ()
     ) -> H:

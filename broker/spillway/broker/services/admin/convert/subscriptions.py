@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from spillway.broker.core.directory import Destination, Route
+from spillway.broker.core.directory import Destination, Directory, Route
 from spillway.broker.core.policy import suffixes_of
 from spillway.broker.core.queue_names import split_endpoint
 from spillway.broker.core.tenant_settings import Subscription
@@ -74,6 +74,17 @@ class OfferedTargets:
                 f"makes the tenant's name longer than {NAME_BYTES_MAX} bytes; use a shorter one",
             )
         return SubscriptionTarget(destination, tenant + suffix)
+
+
+def routes_to(directory: Directory, destination: Destination) -> list[tuple[str, bool]]:
+    """Returns the source of each route that has a destination as its target, and whether that is by
+    subscription."""
+    return [
+        (source, target.by_subscription)
+        for source, route in directory.routes.items()
+        for target in route.targets
+        if target.destination == destination.name
+    ]
 
 
 def switches(before: Sequence[Subscription], after: Sequence[Subscription]) -> Iterator[str]:

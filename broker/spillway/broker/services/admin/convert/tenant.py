@@ -38,6 +38,7 @@ from spillway.contract.event_names import (
 )
 from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.contract.http.guard import remove_guard
+from spillway.contract.http.origins import read_endpoint, stored_endpoint
 from spillway.contract.http.sealed import clear_message_size
 from spillway.contract.limits import SUBSCRIPTIONS_MAX
 from spillway.v1 import admin_service_pb2 as pb
@@ -69,6 +70,8 @@ def parse_tenant(
     for name in ("plan_digest", "plan_tenant"):
         if getattr(tenant.http, name):
             raise RequestError(f"{field}.http.{name}", "cannot be set; store the plan with SetPlan")
+    if tenant.http.needs_grant:
+        raise RequestError(f"{field}.http.needs_grant", "cannot be set; use inherits_credentials")
     check_endpoint(
         f"{field}.http", checked(f"{field}.http", tenant.http), needs_url=False, warehouse=warehouse
     )
@@ -82,7 +85,7 @@ def parse_tenant(
     )
     return TenantSettings(
         UNSET.version,
-        tenant.http.SerializeToString(deterministic=True),
+        stored_endpoint(tenant.http),
         # This is `has_url`, as the scheduler does not decode endpoints. With `url_per_tenant`, it
         # delivers nothing to a tenant without this flag.
         bool(tenant.http.url),
@@ -119,11 +122,11 @@ def tenant_proto(name: str, settings: TenantSettings) -> pb.Tenant:
             pb.Subscription(filter=expression, events=events, disabled=subscription.disabled)
         )
     # These two are only shown. `tenant_store` carries the stored ones over to the next row.
+    tenant.disabled_reason = settings.disabled_reason
     if settings.disabled_ms:
         tenant.disabled_time.FromMilliseconds(settings.disabled_ms)
-        tenant.disabled_reason = settings.disabled_reason
     if settings.endpoint:
-        tenant.http.MergeFromString(settings.endpoint)
+        tenant.http.CopyFrom(read_endpoint(settings.endpoint))
         # The stored guard is meant for dispatchers, and also names sealed secrets.
         remove_guard(tenant.http)
     if settings.weight or settings.limit is not None or settings.retention is not None:

@@ -1,8 +1,8 @@
 """Works out what a change of tenant settings would do to the messages that already wait.
 
-A tenant's filter also applies to its backlog, so a stricter one deletes messages. A dry run warns
-of that. For a change with `later_events_only`, it finds the time up to which the old filter must
-still apply.
+A tenant's filters are applied when a message is delivered, so a stricter one would delete waiting
+messages. Unless a change says `delete_waiting`, the old `events` and `filter` still apply to them,
+and a new filter of the mapping is refused while there are any.
 """
 
 from __future__ import annotations
@@ -15,12 +15,14 @@ from spillway.broker.core.directory import Destination
 from spillway.broker.core.queue_names import Subject
 from spillway.broker.core.rows import encode_settings
 from spillway.broker.core.tenant_settings import UNSET
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.destinations.warehouses import warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.services.admin.convert.changed_tenant import TenantEdit, new_choices
-from spillway.broker.services.admin.convert.patches import Path
+from spillway.broker.services.admin.convert.patches import WHOLE, Path
 from spillway.broker.services.peer.filter_trials import FilterTrials
+from spillway.contract.http.inheritance import effective
 from spillway.contract.mapping.fields import reads_other_values, values_read_by
 from spillway.peer.v1.settings_service_pb2 import FilterResult, FilterTrial
 from spillway.v1 import admin_service_pb2 as pb
@@ -29,8 +31,8 @@ from spillway.v1.http_pb2 import HttpMapping
 # Trying a filter reads messages, so it is done for only this many tenants of a request. The
 # backlogs of the others are only counted.
 TRIED_MAX = 16
-# By these fields a tenant chooses its events. `later_events_only` spares the backlog from them, but
-# not from a mapping's filter.
+# By these fields a tenant chooses its events. The backlog can be spared from them, but not from a
+# mapping's filter.
 CHOICE = ("events", "filter")
 
 
@@ -42,22 +44,51 @@ class BacklogChanges:
         self._meta = meta
         self._trials = trials
 
-    async def sparing(self, items: list[TenantEdit]) -> list[TenantEdit]:
-        """Returns the items, each with the time before which its waiting messages were stored. A
-        change with `later_events_only` spares those messages from its new filter. Raises
-        Unavailable."""
+    async def sparing(self, items: list[TenantEdit], paths: list[Path]) -> list[TenantEdit]:
+        """Returns the items. Those that may get a new filter have the time before which their
+        waiting messages were stored, which spares those from it. Raises Unavailable."""
+        masks_choice = paths is not WHOLE and any(path.fields[0].name in CHOICE for path in paths)
+        choosing = [
+            item.subject for item in items if masks_choice or item.given.events or item.given.filter
+        ]
+        if not (choosing and self._meta.feature(features.LATER_EVENTS)):
+            return items
         # These trials have no filter, and only measure the backlogs. Every shard must respond: with
         # a time that is too early or 0, `core.earlier_filters` would not protect the missing
         # shard's messages.
         results, _ = await self._trials.ask(
-            [FilterTrial(subject=item.subject) for item in items], RequiredShards.INSIST
+            [FilterTrial(subject=subject) for subject in choosing], RequiredShards.INSIST
         )
-        return [
-            item._replace(backlog_end_ms=result.end_ms)
-            for item, result in zip(items, results, strict=True)
-        ]
+        ends = {subject: result.end_ms for subject, result in zip(choosing, results, strict=True)}
+        return [item._replace(backlog_end_ms=ends.get(item.subject, 0)) for item in items]
 
-    async def describe(
+    async def check(
+        self,
+        items: Sequence[TenantEdit],
+        changes: Sequence[pb.TenantChange],
+        paths: list[Path],
+        request: pb.PatchTenantsRequest,
+    ) -> None:
+        """Adds to the `changes` of a dry run what they do to waiting messages. Raises RequestError
+        if a mapping's new filter could delete some, and the request does not allow that."""
+        refiltered = [
+            (item, change)
+            for item, change in zip(items, changes, strict=True)
+            if item.given.http.mapping.filter
+            and "http.mapping.filter" in _risky_fields(item, change)
+        ]
+        if request.validate_only or refiltered:
+            later_only = not request.delete_waiting and self._meta.feature(features.LATER_EVENTS)
+            await self._describe(items, changes, paths, later_only)
+        for item, change in () if request.delete_waiting else refiltered:
+            if change.backlog.waiting or change.backlog.incomplete:
+                raise RequestError(
+                    f"{item.field}.http.mapping.filter",
+                    f"{_warning_text(change.backlog)}; wait until they are delivered, or allow "
+                    "that with delete_waiting (--delete-waiting)",
+                )
+
+    async def _describe(
         self,
         items: Sequence[TenantEdit],
         changes: Sequence[pb.TenantChange],
@@ -107,8 +138,6 @@ class BacklogChanges:
             by_choice = fields[-1] in CHOICE
             spared = by_choice and later_only
             # Any message that was not examined may be removed, too, which gives the upper bound.
-            # The field must be set even if nothing waits. Otherwise a client takes the node for an
-            # older one, and refuses to use `later_events_only`.
             change.backlog.CopyFrom(
                 pb.BacklogChange(
                     waiting=result.waiting,
@@ -146,10 +175,8 @@ def _risky_fields(item: TenantEdit, change: pb.TenantChange) -> list[str]:
     ):
         # A mapping's filter drops messages, too. It is affected by a change of its text, or of a
         # value that it reads.
-        mapping_filter = (
-            item.given.http.mapping.filter
-            or pb.HttpTarget.FromString(item.place.http.delivery).mapping.filter
-        )
+        target = pb.HttpTarget.FromString(item.place.http.delivery)
+        mapping_filter = effective(target, item.given.http).target.mapping.filter
         read = {
             "http.mapping.filter",
             *(f"http.values.{name}" for name in values_read_by(HttpMapping(filter=mapping_filter))),
@@ -180,8 +207,6 @@ def _warning_text(backlog: pb.BacklogChange) -> str:
         )
         what = f"deletes {count} of {waiting:,} waiting event{'' if waiting == 1 else 's'}"
     remedy = (
-        "; to keep them, apply it to later events only (--later-events-only, later_events_only)"
-        if backlog.can_be_kept
-        else ""
+        "; to keep them, leave out delete_waiting (--delete-waiting)" if backlog.can_be_kept else ""
     )
     return f"this change {what}{remedy}"
