@@ -163,7 +163,7 @@ class FieldSearch:
         parts = name.split(".", _DOTS_MAX)
         for spelling in self._spellings:
             following += _after_words(spelling(name), nodes)
-            # The key `home.zip` is a flattened path, so the rule for `home` covers it.
+            # The key "home.zip" is a flattened path, so the rule for "home" covers it.
             for end in range(1, len(parts)):
                 outer = _after_words(spelling(".".join(parts[:end])), nodes)
                 following += [node for node in outer if node.ends]

@@ -1,6 +1,6 @@
 """Applies field rules by column, so that a hidden field cannot reach it under another spelling.
 
-`email` and `Email` have the same column, and so have `billing.zipCode` and `billing_zip_code`. The
+"email" and "Email" have the same column, and so have "billing.zipCode" and "billing_zip_code". The
 search therefore compares the words that `names` makes of the keys.
 
 This module does no I/O.
