@@ -173,7 +173,8 @@ async def _write(
 
     complete, _ = await backups.names()
     moment = datetime.now(UTC)
-    while (name := name_at(moment)) in complete:
+    # A name that has just been freed would sort before the backups that stay.
+    while (name := name_at(moment)) in (*complete, *retention.deleted):
         moment += timedelta(seconds=1)
     # The archive comes last. It then has each event that has left the node's copy, and each one
     # that the tables have.
