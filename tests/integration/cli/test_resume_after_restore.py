@@ -12,7 +12,7 @@ from tests.integration.broker.test_backup import FLAGS, restored, spillway, take
 
 async def test_users_who_were_erased_after_the_backup_stay_erased(cluster, tmp_path):
     """Bob and the tenant `gone` are erased after the backup. The tenant `back` was erased before
-    it, and has returned."""
+    it, and has returned. Another source of `acme` has a Bob who is not erased."""
     processes, archive = cluster(nodes=1, flags=FLAGS), Archive(open_store(f"{tmp_path}/archive"))
     node = processes.nodes["n1"]
     await archive.claim("archive")
@@ -26,8 +26,10 @@ async def test_users_who_were_erased_after_the_backup_stay_erased(cluster, tmp_p
         for tenant, key in (("acme", "ada"), ("acme", "bob"), ("gone", "cy"), ("back", "di")):
             await producer.send("events", b"1", tenant=tenant, key=key)
         await producer.send("archive", b"1", tenant="acme", key="only-archived")
+        await admin.add_sources("acme", ["shop"])
+        await producer.send("events", b"1", tenant="acme~shop", key="bob")
         await client.cluster.back_up(tmp_path / "b")
-        await admin.erase_users("acme", ["bob", "only-archived", "unknown"])
+        await admin.erase_users("acme", ["bob", "only-archived", "unknown"], one_source=True)
         await admin.erase_tenant("gone")
         await erasures.copy(admin, archive)
     node.kill()
@@ -58,5 +60,9 @@ async def test_users_who_were_erased_after_the_backup_stay_erased(cluster, tmp_p
         await admin.create_destination("later")
         assert await pauses() == {"archive": "maintenance"}
         for name in ("crm", "archive"):
-            assert (await admin.destination_stats(name)).messages == 2
-        assert {run.key for run in await take(client, "crm", 2)} == {"ada", "di"}
+            assert (await admin.destination_stats(name)).messages == 3
+        assert {(run.tenant, run.key) for run in await take(client, "crm", 3)} == {
+            ("acme", "ada"),
+            ("acme~shop", "bob"),
+            ("back", "di"),
+        }

@@ -68,24 +68,24 @@ async def _count_running_erasures(admin: Admin) -> int:
 
 
 async def repeat_erasures(admin: Admin, archive: Archive, since: datetime) -> Repeated:
-    """Repeats the archive's erasures that finished after a time. Raises SpillwayError and
-    StoreError."""
+    """Repeats the archive's erasures that finished after a time. The archive lists each source of
+    a customer by itself. Raises SpillwayError and StoreError."""
     users = tenants = not_found = 0
     destinations = [one async for one in admin.list_destinations()]
     for tenant, digests in sorted((await _lost_erasures(admin, archive, since)).items()):
         if "" in digests:
-            await admin.erase_tenant(tenant)
+            await admin.erase_tenant(tenant, one_source=True)
             tenants += 1
             continue
         # A dry run brings the events in holding queues into the queues that can be listed.
-        await admin.erase_tenant(tenant, dry_run=True)
+        await admin.erase_tenant(tenant, dry_run=True, one_source=True)
         keys = {
             key
             async for key in _keys_of(admin, destinations, tenant)
             if digest_of(tenant.encode(), key.encode()).hex() in digests
         }
         if keys:
-            await admin.erase_users(tenant, sorted(keys))
+            await admin.erase_users(tenant, sorted(keys), one_source=True)
         users += len(keys)
         not_found += len(digests) - len(keys)
     return Repeated(users, tenants, not_found)
