@@ -164,6 +164,7 @@ REPORT_CHANGES = 8  # older nodes would take a report of changes for the whole l
 USER_SEARCH = 8  # older leaders would take SearchUser for a search for an empty message id
 SOURCES = 8  # the rows of `source_list`, the meta group's command 26, and links of version 3
 EVICTIONS = 9  # `Notes.evicted` in entries of shards, and rows of counters of version 2
+RETAINED_REPORTS = 9  # older nodes would not report their retained messages
 SELECTORS = 9  # older leaders would ignore `reason` and `held_only`, and act on everything
 CUSTOMER_ERASURES = 9  # older nodes would ignore `by_customer`, and erase in one source
 ARCHIVES = 9  # the meta group's command `PutArchive`, and its rows

@@ -48,6 +48,7 @@ from spillway.broker.runtime.limits.peer_reports import PeerReports
 from spillway.broker.runtime.limits.permit_borrower import PermitBorrower
 from spillway.broker.runtime.limits.permit_lender import PermitLender
 from spillway.broker.runtime.limits.report_tree import ReportTree
+from spillway.broker.runtime.limits.retained_room import RetainedRoom
 from spillway.broker.runtime.limits.storage_quotas import StorageQuotas
 from spillway.broker.runtime.membership.balance import Balance
 from spillway.broker.runtime.membership.demotions import Demotions
@@ -219,6 +220,7 @@ class Node:
             meta.ttl_destinations,
             lambda: self.on_demand.has_old_dispatchers(),
             lambda: self.disk_share.spare_of_replica,
+            lambda name, size: self.retained_room.bytes_max(name, size),
             unscheduled,
         )
 
@@ -261,6 +263,7 @@ class Node:
             ReportTree(context, members, leaders, links, news),
             self._pooled,
         )
+        self.retained_room = RetainedRoom(context, shards, self.backlog_sizes, self.reports)
         self.lender = PermitLender(context, shards, members, links)
         self.borrower = PermitBorrower(
             context, scheduler, members, leaders, links, self.lender, self._request_turn

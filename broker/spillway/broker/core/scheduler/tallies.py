@@ -43,6 +43,7 @@ class Tally(msgspec.Struct, array_like=True, frozen=True, gc=False):
     # process and subject, and the highest always probes; see `breaker_states.probe_chance`. Older
     # nodes ignore this.
     prober: Amount = 0
+    retained: Amount = 0  # bytes of its retained messages, if a process has asked for them
 
 
 Tallies = dict[Subject, Tally]
@@ -69,6 +70,7 @@ def add(total: Tallies, part: Tallies) -> None:
                 summed.asked + tally.asked,
                 summed.dead + tally.dead,
                 max(summed.prober, tally.prober),
+                summed.retained + tally.retained,
             )
         )
 
@@ -92,6 +94,7 @@ def without(total: Tallies, part: Tallies) -> Tallies:
                 max(0, summed.asked - tally.asked),
                 max(0, summed.dead - tally.dead),
                 summed.prober,
+                max(0, summed.retained - tally.retained),
             )
     return rest
 

@@ -123,6 +123,10 @@ class BacklogSizes:
             dead += shard_dead
         return StoredSizes(bodies, overhead, dead)
 
+    def retained(self, destination: Subject) -> int:
+        """Adds up the bytes of a destination's retained messages."""
+        return sum([shard.state.retained.size(destination) for shard in self._shards.led()])
+
     def sizes(self, subject: Subject) -> QuotaSizes:
         """Returns what a subject's backlog and its dead letters count for in a storage quota."""
         bodies, overhead, dead = self.stored_sizes(subject)

@@ -74,8 +74,8 @@ class _Report:
 
 @dataclass(slots=True, eq=False)
 class _Question:
-    """A standing request for a tenant's bytes on other nodes. It lapses when `size` stops
-    asking."""
+    """A standing request for a subject's bytes on other nodes. It lapses when `size` or `retained`
+    stops asking."""
 
     wanted_ms: int
     # For each node, the bytes and when it reported them. Pooled reports do not use this.
@@ -161,6 +161,12 @@ class PeerReports:
         only after `size` has asked for it."""
         return sum(report[subject].dead for report in self._current(now) if subject in report)
 
+    def retained(self, destination: DestinationName, now: int) -> int:
+        """Returns the bytes of a destination's retained messages in all other processes. It is 0 at
+        first: then the others are asked."""
+        self._questions.setdefault(destination, _Question(now)).wanted_ms = now
+        return self._others.get(destination, NOBODY).retained
+
     @property
     def processes(self) -> int:
         """How many processes the cluster has."""
@@ -204,18 +210,18 @@ class PeerReports:
                     await asyncio.sleep(0)
 
         # There are too many tenants to report them all, so a tenant is reported only if another
-        # process asks for it. A subject of two parts is a tenant.
-        asked_tenants = [
-            subject
-            for subject, reported in self._others.items()
-            if reported.asked and count_parts(subject) == 2
-        ]
-        for i, subject in enumerate(asked_tenants):
+        # process asks for it. The same goes for the retained messages of a destination. A subject
+        # of two parts is a tenant.
+        asked = [subject for subject, reported in self._others.items() if reported.asked]
+        for i, subject in enumerate(asked):
             if i % PAGE == PAGE - 1:
                 await asyncio.sleep(0)
-            size, dead = self._backlog_sizes.sizes(subject)
-            if size or dead:
-                own[subject] = Tally(size, dead=dead)
+            if count_parts(subject) == 2:
+                size, dead = self._backlog_sizes.sizes(subject)
+                if size or dead:
+                    own[subject] = Tally(size, dead=dead)
+            elif not is_tenant(subject) and (retained := self._backlog_sizes.retained(subject)):
+                tallies.add(own, {subject: Tally(retained=retained)})
 
         now = self._context.now_ms()
         self._questions = {

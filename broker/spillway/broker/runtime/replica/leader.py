@@ -135,7 +135,7 @@ class Leader:
         )
         self.plans = PlanChanges()
         # This proposes what the shard stores beside its queues, such as tenant settings.
-        self.side_rows = SideRows(state, context)
+        self.side_rows = SideRows(state, context, process.retained_bytes_max)
         self.usage_notes = UsageNotes(state, context)
         self.erasures = PendingErasures(
             state,

@@ -40,5 +40,7 @@ class ProcessParts:
     """Returns whether a connected dispatcher is too old to know the tags of uids."""
     disk_spare: Callable[[], int]
     """Returns the free bytes of the disk, divided by the number of replicas on it."""
+    retained_bytes_max: Callable[[DestinationName, int], int]
+    """Returns the limit for a shard that retains some bytes of a destination's messages."""
     unscheduled: list[int]
     """The shards that this process has begun to lead, and whose queues the scheduler lacks."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from collections.abc import Callable
 
 import msgspec
 from spillway.broker.core import features
@@ -22,7 +23,7 @@ from spillway.broker.core.entry import (
     PutSync,
     SwapCredentialState,
 )
-from spillway.broker.core.policy import RETAINED_BYTES, owner_subject
+from spillway.broker.core.policy import owner_subject
 from spillway.broker.core.queue_names import DestinationName, Subject, destination_of, tenant_of
 from spillway.broker.core.shard import Effects, Shard
 from spillway.broker.core.urgency import NEXT_ROUND, NONE, NOW, Urgency
@@ -50,7 +51,13 @@ UNSURE_MS = 60_000
 class SideRows(EntrySource):
     """Collects the notes of one shard until an entry takes them."""
 
-    def __init__(self, state: Shard, context: Context) -> None:
+    def __init__(
+        self,
+        state: Shard,
+        context: Context,
+        retained_bytes_max: Callable[[DestinationName, int], int],
+    ) -> None:
+        self._retained_bytes_max = retained_bytes_max
         self._state = state
         self._context = context
         # Of the rows of one call, only the last has the caller's future. The same goes for
@@ -232,7 +239,7 @@ class SideRows(EntrySource):
         return Keep(
             destination,
             policy.keep_delivered_ms,
-            (policy.keep_delivered_bytes_max or RETAINED_BYTES) // self._context.config.shards,
+            self._retained_bytes_max(destination, self._state.retained.size(destination)),
         )
 
 

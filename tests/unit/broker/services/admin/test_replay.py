@@ -181,7 +181,7 @@ async def test_a_replay_says_how_far_back_it_reaches(leader, consumer):
         [None, None],
     ]
     await leader.change(
-        policy={"keep_delivered": {"seconds": 3600}, "keep_delivered_bytes_max": 1 << 20}
+        policy={"keep_delivered": {"seconds": 3600}, "keep_delivered_bytes_max": 1 << 19}
     )
     for _ in range(3):
         leader.tick(1000)
