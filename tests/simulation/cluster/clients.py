@@ -159,11 +159,11 @@ class Source(Client):
         if self.lane == "bulk":
             record.lane = LANE_BULK
         if rnd.random() < world.options.delayed:
-            record.delay.FromMilliseconds(rnd.choice((5, 300, 4000)))
+            record.delay.FromMilliseconds(rnd.choice((5, 300, 1900)))  # below any policy's ttl
         if world.options.dedup and rnd.random() < world.options.dedup:
             record.dedup_id = f"{self.process.name}/{self.serial}"
         if world.options.ttl and rnd.random() < world.options.ttl:
-            record.ttl.FromMilliseconds(rnd.choice((1, 500, 5000)))
+            record.ttl.FromMilliseconds(record.delay.ToMilliseconds() + rnd.choice((1, 500, 5000)))
         world.counts["messages sent"] += 1
         return Sent(record, world.options.shards, world.loop.now)
 

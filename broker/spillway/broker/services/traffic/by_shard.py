@@ -306,7 +306,7 @@ class Sorter:
             if rule is not PLAIN
             else self._context.policy(encode_destination(record.destination))
         )
-        return option_of(record, i, self._now_ms, policy.dedup_ms)
+        return option_of(record, i, self._now_ms, policy)
 
     def _is_bulk(self, i: int, lane: int) -> bool:
         if lane not in (LANE_LIVE, LANE_BULK):

@@ -12,6 +12,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.entry import Option
+from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue_names import encode_queue
 from spillway.broker.errors import RequestError
 from spillway.broker.services.rpc.fields import check_destination, check_name, duration_ms
@@ -107,7 +108,7 @@ def _parses_in_a_lease(body: bytes) -> bool:
     return True
 
 
-def option_of(record: ProduceRecordView, i: int, now: int, dedup_ms: int) -> Option:
+def option_of(record: ProduceRecordView, i: int, now: int, policy: Policy) -> Option:
     """Returns a record's delivery time, its expiry, the digest of its dedup id, and until when that
     is remembered. Each is 0 or empty if the record has none. Raises RequestError."""
     deliver_ms = expire_ms = remember_ms = 0
@@ -129,6 +130,16 @@ def option_of(record: ProduceRecordView, i: int, now: int, dedup_ms: int) -> Opt
             deliver_ms = 0
     if record.HasField("ttl"):
         expire_ms = now + duration_ms(f"records[{i}].ttl", record.ttl, 1, TTL_MS_MAX)
+    for whose, end_ms in (
+        ("its", expire_ms),
+        ("the destination's", policy.ttl_ms and now + policy.ttl_ms),
+    ):
+        if 0 < end_ms <= deliver_ms:
+            raise RequestError(
+                f"records[{i}].{'delay' if record.HasField('delay') else 'deliver_at'}",
+                f"is not within {whose} ttl of {(end_ms - now) / 1000:g} s, so the message would "
+                "expire before its delivery; the ttl counts from the send, so raise it",
+            )
     if record.dedup_id:
         check_name(f"records[{i}].dedup_id", record.dedup_id)
         # The queue is part of the digest, so the same id in another queue is no duplicate.
@@ -136,7 +147,7 @@ def option_of(record: ProduceRecordView, i: int, now: int, dedup_ms: int) -> Opt
         name = queue + _DIGEST_SEPARATOR + record.dedup_id.encode()
         digest = hashlib.blake2b(name, digest_size=DIGEST_BYTES).digest()
         # The shard recognises the id only until then, and stores a later repetition again.
-        remember_ms = now + dedup_ms
+        remember_ms = now + policy.dedup_ms
     return Option(deliver_ms, expire_ms, digest, remember_ms)
 
 

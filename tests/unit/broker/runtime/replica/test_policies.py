@@ -455,3 +455,17 @@ async def test_a_pause_holds_at_once_though_the_process_stood_still_in_the_last_
         world.know("e")
     await world.admin("PauseDelivery", PauseDeliveryRequest(destination="d"))
     assert not await world.take(world.consumer(10))
+
+
+@pytest.mark.parametrize("own", [True, False])
+async def test_a_message_that_would_expire_during_its_delay_is_refused(world, own):
+    world.know("d", policy=Policy(ttl_ms=0 if own else 5000))
+    ttl = seconds(5) if own else None
+    call = world.ingest(
+        ProduceRecord(destination="d", key="late", delay=seconds(5), ttl=ttl),
+        ProduceRecord(destination="d", key="in time", delay=seconds(4), ttl=ttl),
+    )
+    world.host.turn()
+    ((_, _, field, why),) = call.errors
+    assert field == "records[0].delay" and "ttl of 5 s" in why
+    assert world.totals("d").messages == 1
