@@ -257,7 +257,7 @@ async def add(
     "purge",
     examples=(
         "spillway dead-letter purge billing acme --dry-run",
-        "spillway dead-letter purge billing acme --whole-tenant --reason 'HTTP 422' --yes",
+        "spillway dlq purge billing acme --whole-tenant --reason 'HTTP 422' --yes",
         "spillway dead-letter purge billing --whole-destination --yes",
     ),
 )

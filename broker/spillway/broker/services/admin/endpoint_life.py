@@ -160,11 +160,15 @@ class EndpointLife:
         """Deletes the endpoint's messages and dead letters, or only counts them."""
         destination, tenant, dry = request.destination, request.tenant, request.validate_only
         waiting = await self._calls.purge(
-            pb.PurgeMessagesRequest(destination=destination, tenant=tenant, validate_only=dry),
+            pb.PurgeMessagesRequest(
+                destination=destination, tenant=tenant, whole_tenant=True, validate_only=dry
+            ),
             context,
         )
         dead = await self._calls.purge_dead_letters(
-            pb.PurgeDeadLettersRequest(destination=destination, tenant=tenant, validate_only=dry),
+            pb.PurgeDeadLettersRequest(
+                destination=destination, tenant=tenant, whole_tenant=True, validate_only=dry
+            ),
             context,
         )
         return pb.DeleteEndpointResponse(messages=waiting.messages, dead_letters=dead.dead_letters)
