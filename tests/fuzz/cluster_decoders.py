@@ -476,7 +476,7 @@ def _store() -> Iterator[Decode]:
     with (
         TemporaryDirectory() as name,
         mock.patch.object(state_store, "Rdict", _Database),
-        mock.patch.object(state_store, "_options", lambda size: None),
+        mock.patch.object(state_store, "store_options", lambda cache, size: None),
         mock.patch.object(state_store, "ReadOptions", _Read),
         mock.patch.object(state_store, "perf_counter", lambda: 0.0),
     ):

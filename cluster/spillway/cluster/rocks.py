@@ -21,7 +21,9 @@ from rocksdict import BottommostLevelCompaction, CompactOptions, DBRecoveryMode,
 from spillway.cluster.errors import REPLACE_HINT
 
 log = logging.getLogger(__name__)
-OPEN_FILES_MAX = 512  # for one database
+# How many files one database keeps open, and how many if the process may open plenty. A dedup id
+# may be in any file, and opening a file for a lookup costs as much as a hundred lookups.
+OPEN_FILES, OPEN_FILES_MAX = 512, 4096
 # This makes RocksDB begin a new MANIFEST with each change of files. An old one would still have the
 # first and last keys of deleted files, which may name an erased user.
 MANIFEST_BYTES_MAX = 1
@@ -48,14 +50,12 @@ def base_options() -> Options:
 
 
 def open_files_max() -> int:
-    """Returns how many files a database may keep open: a quarter of the process' limit, so that
-    enough are left for connections."""
+    """Returns how many files a database may keep open: at most a quarter of the process' limit, so
+    that enough are left for connections."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (
-        OPEN_FILES_MAX
-        if soft == resource.RLIM_INFINITY
-        else max(16, min(OPEN_FILES_MAX, soft // 4))
-    )
+    if soft == resource.RLIM_INFINITY:
+        return OPEN_FILES_MAX
+    return max(16, min(OPEN_FILES, soft // 4), min(OPEN_FILES_MAX, soft // 16))
 
 
 def staggered(buffer_bytes: int) -> int:

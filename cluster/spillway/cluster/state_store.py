@@ -78,7 +78,17 @@ from spillway.primitives.waiting import wait_until
 FORMAT = 1
 # A row that is deleted before its buffer is full is never written to a file.
 WRITE_BUFFER_BYTES = 16 << 20
-BLOCK_CACHE_BYTES = 16 << 20
+# The block cache grows with the store's files, between these sizes, so that it has room for their
+# Bloom filters. Each new dedup id asks one filter in every level, at a random place.
+BLOCK_CACHE_BYTES, BLOCK_CACHE_BYTES_MAX = 16 << 20, 192 << 20
+# It gets this part of the files' size. A dedup id takes 50 bytes in them, and 10 bits in a filter.
+# RocksDB's estimate of the number of rows is no guide, as it is often half of the truth.
+_CACHE_PART = 32
+# The size of a file, and of all files in level 1.
+FILE_BYTES, FIRST_LEVEL_BYTES = 8 << 20, 64 << 20
+# Each level is this many times as large as the one before, and a row is rewritten about this many
+# times in each. RocksDB's default is 10.
+LEVEL_FACTOR = 5
 # Values from this size on are kept apart, so that compactions need not write them again.
 BLOB_BYTES_MIN = 16 << 10
 # One is filled while others are written; only a disk that is too slow needs more than two.
@@ -146,7 +156,8 @@ class StateStore:
 
         try:
             path.mkdir(parents=True, exist_ok=True)
-            options = _options(write_buffer_bytes)
+            self._cache = Cache(BLOCK_CACHE_BYTES)
+            options = store_options(self._cache, write_buffer_bytes)
             # Without options for the column family, RocksDB would reuse those of its last run.
             self.db = Rdict(str(path), options, {"default": options})
         except Exception as error:
@@ -154,6 +165,7 @@ class StateStore:
 
         self._compaction = Compaction(self.db, path)
         self.deleted_runs = DeletedRuns(self.db)
+        self._fit_cache()
         try:
             self._check_format()
             self._drop_unfinished()
@@ -483,6 +495,12 @@ class StateStore:
                 self.db.flush(False)
             except Exception as error:
                 raise self._fail("written", error) from error
+        self._fit_cache()
+
+    def _fit_cache(self) -> None:
+        file_bytes = self.db.property_int_value("rocksdb.live-sst-files-size") or 0
+        wanted = BLOCK_CACHE_BYTES + file_bytes // _CACHE_PART
+        self._cache.set_capacity(min(wanted, BLOCK_CACHE_BYTES_MAX))
 
     def _fail(self, what: str, error: Exception) -> StorageFailed:
         """Returns the error to raise. After a failed write or sync, later ones may seem to succeed,
@@ -771,7 +789,7 @@ def ranges_of(group_id: int) -> list[tuple[bytes, bytes]]:
     ]
 
 
-def _options(write_buffer_bytes: int) -> Options:
+def store_options(cache: Cache, write_buffer_bytes: int = WRITE_BUFFER_BYTES) -> Options:
     """Returns options for small and bounded memory, few threads, and little rewriting."""
     options = base_options()
 
@@ -793,10 +811,9 @@ def _options(write_buffer_bytes: int) -> Options:
     # In a small store, the rows that stay for weeks are in one of the first levels.
     options.set_bottommost_compression_type(DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(False)
-    options.set_target_file_size_base(8 << 20)
-    options.set_max_bytes_for_level_base(64 << 20)
-    # A row is rewritten about this many times in each level. RocksDB's default is 10.
-    options.set_max_bytes_for_level_multiplier(5)
+    options.set_target_file_size_base(FILE_BYTES)
+    options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES)
+    options.set_max_bytes_for_level_multiplier(LEVEL_FACTOR)
     # Each compaction of young files rewrites all of the next level, so they wait until they are
     # about as large as that.
     options.set_level_zero_file_num_compaction_trigger(8)
@@ -810,11 +827,11 @@ def _options(write_buffer_bytes: int) -> Options:
     options.set_blob_gc_force_threshold(0.5)
 
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
+    table.set_block_cache(cache)
     table.set_bloom_filter(10, False)
     table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
-    # Keeps indexes and filters in the cache, in parts, so that memory does not grow with the
-    # backlog.
+    # Keeps indexes and filters in the cache, in parts, so that memory is bounded whatever
+    # the backlog.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
     table.set_metadata_block_size(4096)

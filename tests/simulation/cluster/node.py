@@ -699,8 +699,8 @@ def system(world: World) -> Iterator[None]:
         stack.enter_context(patch.object(deleted_runs, "ReadOptions", rocks.ReadOptions))
         stack.enter_context(patch.object(state_store, "perf_counter", lambda: 0.0))
         stack.enter_context(patch.object(log_disk, "SyncMark", SimMark))
-        stack.enter_context(patch.object(state_store, "_options", lambda size: None))
         stack.enter_context(patch.multiple(disk, shutil=Shutil, disk_id=str))
+        stack.enter_context(patch.object(state_store, "store_options", lambda cache, size: None))
         stack.enter_context(patch.object(upkeep, "malloc_trim", None))
         for module in consumers, trial:
             stack.enter_context(patch.object(module, "secrets", Secrets(world.rnd)))

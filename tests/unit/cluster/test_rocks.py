@@ -47,8 +47,10 @@ def test_options_are_those_of_the_first_start(store: Callable[[Path], Any], tmp_
 
 
 def test_few_files_are_shared_with_connections(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A store takes a quarter of the files that the process may open."""
-    for limit, taken in ((64, 16), (1024, 256), (1 << 20, 512), (resource.RLIM_INFINITY, 512)):
+    """A store takes a quarter of the files that the process may open, and a smaller part of
+    many."""
+    few = ((64, 16), (1024, 256), (4096, 512))
+    for limit, taken in (*few, (16384, 1024), (65536, 4096), (resource.RLIM_INFINITY, 4096)):
         monkeypatch.setattr("resource.getrlimit", lambda _, limit=limit: (limit, limit))
         assert open_files_max() == taken
 
