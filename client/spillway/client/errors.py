@@ -179,7 +179,8 @@ class SendTimeout(SpillwayError, TimeoutError):
 class OutcomeUnknown(SpillwayError):
     """The record may or may not have been stored, and a retry cannot find out. Either the shard has
     forgotten this producer, or the stream closed permanently after the record was sent. Also raised
-    if the response to a tenant update with an etag was lost."""
+    if the response was lost to a tenant update with an etag, or to a call that creates a token, a
+    write key, a portal link or a test event."""
 
 
 # `in_doubt` returns these, so that callers can catch either the refusal or OutcomeUnknown.

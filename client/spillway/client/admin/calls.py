@@ -8,6 +8,7 @@ tried in turn until the timeout. This module also pages through lists, and trans
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from functools import partial
 from typing import Any, TypeVar
@@ -19,6 +20,7 @@ from spillway.client.errors import (
     InternalError,
     InvalidArgument,
     NotFound,
+    OutcomeUnknown,
     SpillwayError,
     Unavailable,
     from_rpc_error,
@@ -29,6 +31,20 @@ from spillway.client.net.topology import Router
 
 TIMEOUT_SECONDS = 10.0
 ATTEMPT_SECONDS_MAX = 6.0  # of the timeout, for one node; a broker waits up to 5 s for a leader
+
+# Repeating one of these calls would make a second secret, which nobody has seen, or a second event.
+# Each has what the caller should do if its outcome is unknown.
+_NOT_REPEATABLE = {
+    "CreateToken": "list the tokens, and revoke the new one if it exists",
+    "CreateWriteKey": "list the tenant's write keys, and replace the new one if it exists",
+    "CreatePortalLink": "create another link",
+    "SendTestEvent": "look for the event before you send another",
+}
+# What gRPC or a node says of a call that has certainly had no effect.
+_NO_EFFECT = re.compile(
+    "failed to connect to all addresses|errors resolving|DNS resolution failed"
+    "|the meta group has no leader|does not lead the meta group|the cluster is at feature level"
+)
 
 T = TypeVar("T")
 
@@ -50,6 +66,10 @@ class Calls:
         """Returns the response of the method that a request is named after, such as Explain for an
         ExplainRequest."""
         method = request.DESCRIPTOR.name.removesuffix("Request")
+        if method in _NOT_REPEATABLE:
+            return await self._at_any_node(
+                partial(_at_most_once, method, request), timeout, timeout
+            )
         return await self._at_any_node(
             lambda stub, seconds: getattr(stub, method)(request, timeout=seconds),
             timeout,
@@ -153,6 +173,10 @@ class Calls:
                 if hint := self._channels.tls_hint(error):
                     found = Unavailable(f"{found}{hint}")
             raise found from None
+        except OutcomeUnknown:
+            self._channels.replace(address, "control")
+            self._failed(address)
+            raise
         self._answered(address)
         return result
 
@@ -177,6 +201,21 @@ class Calls:
         addresses = [a for a in known if a not in older] or known
         order = [addresses[(turn + i) % len(addresses)] for i in range(len(addresses))]
         return next((a for a in order if self._router.health.is_up(a)), order[0])
+
+
+async def _at_most_once(method: str, request: Message, stub: Any, seconds: float) -> Any:
+    """Makes a call. Raises OutcomeUnknown, which is not retried, in place of an error that would be
+    retried although the call may have had its effect."""
+    try:
+        return await getattr(stub, method)(request, timeout=seconds)
+    except grpc.aio.AioRpcError as error:
+        found = from_rpc_error(error)
+        if isinstance(found, Unavailable) and not _NO_EFFECT.search(error.details() or ""):
+            raise OutcomeUnknown(
+                f"the call may have succeeded without a response ({found}), so it was not "
+                f"repeated; {_NOT_REPEATABLE[method]}"
+            ) from None
+        raise
 
 
 class IgnoreIfUnsupported:

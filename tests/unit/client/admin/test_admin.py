@@ -34,7 +34,9 @@ from spillway.client import (
     MessageFate,
     NackPolicy,
     OAuth2,
+    OutcomeUnknown,
     PeekedMessage,
+    PermissionDenied,
     Receipt,
     RedriveProgress,
     Retention,
@@ -69,7 +71,9 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2 as m
 from spillway.v1 import token_pb2
 
+from testkit.ports import free_ports
 from tests.golden import golden
+from tests.unit.client.fake_admin import FakeAdmin
 from tests.unit.client.serving import serving
 from tests.waiting import until
 
@@ -622,6 +626,45 @@ async def test_a_redrive_says_how_far_it_is() -> None:
             (9, True)
         ]
         assert cluster.admin.calls[-1].validate_only
+
+
+@pytest.mark.parametrize(
+    ("details", "repeated"),
+    [
+        ("the meta group has no quorum; the outcome is unknown", False),
+        ("Socket closed", False),
+        ("the meta group has no leader", True),
+    ],
+)
+async def test_a_call_that_makes_a_secret_is_repeated_only_if_it_had_no_effect(
+    monkeypatch: pytest.MonkeyPatch, details: str, repeated: bool
+) -> None:
+    calls: list[str] = []
+
+    async def fail_at_first(_: Any, request: Any, context: Any) -> Any:
+        calls.append(name := request.DESCRIPTOR.name)
+        if calls.count(name) == 1:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, details)
+        await context.abort(grpc.StatusCode.PERMISSION_DENIED, "the second attempt")
+
+    for method in ("CreateToken", "CreateWriteKey", "CreatePortalLink"):
+        monkeypatch.setattr(FakeAdmin, method, fail_at_first)
+    async with serving(2) as (_, client):
+        for create in (
+            partial(client.admin.create_token, "worker", []),
+            partial(client.admin.create_write_key, "events", "acme"),
+            partial(client.admin.create_portal_link, "acme"),
+        ):
+            with pytest.raises(PermissionDenied if repeated else OutcomeUnknown):
+                await create()
+    assert len(calls) == (6 if repeated else 3)
+
+
+async def test_a_call_that_makes_a_secret_is_repeated_if_it_reached_no_node() -> None:
+    (port,) = free_ports(1)
+    async with Client(f"127.0.0.1:{port}") as client:
+        with pytest.raises(Unavailable):
+            await client.admin.create_portal_link("acme", timeout=1)
 
 
 async def test_a_redrive_goes_on_at_another_node() -> None:
