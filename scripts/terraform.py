@@ -198,21 +198,24 @@ def _from_field(table: str, field: Field, message: Descriptor, prefix: str) -> A
     elif field.name == "secrets":
         found["node_entries"] = [*GUARDS, ECHO]
     if field.default is not None:
-        found["default"] = _spelled(field)
+        found["default"] = _spelled(field, field.default)
+    if field.kept is not None:
+        found["kept"] = _spelled(field, field.kept)
     extras = {
         "choices": list(field.choices),
         "required": field.required,
+        "default_needs": field.default_needs,
         "range": "" if field.choices else field.range,
         "default_at_least": field.least if isinstance(field.least, str) else "",
     }
     return found | {key: value for key, value in extras.items() if value}
 
 
-def _spelled(field: Field) -> Any:
+def _spelled(field: Field, default: Any) -> Any:
     """Returns a default with the type of its attribute."""
     if field.kind == kinds.SECONDS:
-        return re.sub(r" (ms|[smhd]).*", r"\1", kinds.duration_text(field.default))
-    return str(field.default) if field.kind in (kinds.BYTES, kinds.COUNT_OR_AUTO) else field.default
+        return re.sub(r" (ms|[smhd]).*", r"\1", kinds.duration_text(default))
+    return str(default) if field.kind in (kinds.BYTES, kinds.COUNT_OR_AUTO) else default
 
 
 def _with_secret(field: Field, found: Attribute) -> list[Attribute]:

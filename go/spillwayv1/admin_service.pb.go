@@ -890,7 +890,9 @@ type DeliveryPolicy struct {
 	Tenants map[string]*TenantPolicy `protobuf:"bytes,17,rep,name=tenants,proto3" json:"tenants,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Reduces the number of concurrent leases while the destination throttles or fails.
 	AdaptiveLimit *AdaptiveLimit `protobuf:"bytes,18,opt,name=adaptive_limit,json=adaptiveLimit,proto3" json:"adaptive_limit,omitempty"`
-	// How long a record's `dedup_id` is recognised; 1 s to 7 days, default 10 min.
+	// How long a record's `dedup_id` is recognised; 1 s to 7 days, default 10 min. With 10 min, the
+	// ids of events are recognised for 24 h; see `ProduceRecord.is_event`. An update that leaves it
+	// unset keeps a window of 24 h.
 	DedupWindow *durationpb.Duration `protobuf:"bytes,19,opt,name=dedup_window,json=dedupWindow,proto3" json:"dedup_window,omitempty"`
 	// How long delivered messages are kept for ReplayMessages; 1 s to 366 days. If unset, they are
 	// not kept. Since 0.4.0.
@@ -1575,8 +1577,9 @@ type HttpTarget struct {
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	// Request timeout; 100 ms to 10 min, default 10 s.
 	Timeout *durationpb.Duration `protobuf:"bytes,2,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Maximum number of requests at a time from each dispatcher; 1 to 8192, default 16. Over HTTP,
-	// "auto" is short for `concurrency_auto`.
+	// Maximum number of requests at a time from each dispatcher; 1 to 8192. Over HTTP, "auto" is
+	// short for `concurrency_auto`. If both are unset, the target gets `concurrency_auto`, unless an
+	// update finds 16 stored, which it keeps.
 	ConcurrencyMax uint32 `protobuf:"varint,3,opt,name=concurrency_max,json=concurrencyMax,proto3" json:"concurrency_max,omitempty"`
 	// Headers that are sent with every request: up to 64, with 8 KiB of names and values in total.
 	// Names that the dispatcher sets itself are rejected.
@@ -10228,7 +10231,8 @@ type Route struct {
 	// Output only: identifies this version of the route. Changes with every update.
 	Etag string `protobuf:"bytes,3,opt,name=etag,proto3" json:"etag,omitempty"`
 	// For how long a record's `dedup_id` is recognised at the source: 1 s to 7 days. By default, the
-	// longest window of the targets. Needs feature level 5.
+	// longest window that the targets have for events, which is 24 h unless they set one. Needs
+	// feature level 5.
 	DedupWindow   *durationpb.Duration `protobuf:"bytes,4,opt,name=dedup_window,json=dedupWindow,proto3" json:"dedup_window,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -10741,10 +10745,10 @@ type DefinitionVerdict struct {
 	// Human-readable warnings about settings that would not work, with suggested fixes.
 	Warnings []string `protobuf:"bytes,3,rep,name=warnings,proto3" json:"warnings,omitempty"`
 	// The HTTP target as it would be stored. Set only if it would have sealed secrets, expiry times
-	// for signing secrets, an AWS external id, or a default from the node's settings.
+	// for signing secrets, an AWS external id, or a default that the node chooses.
 	Http *HttpTarget `protobuf:"bytes,4,opt,name=http,proto3" json:"http,omitempty"`
-	// The destination's `dedup_window`. Set only if it would come from the node's settings. Since
-	// 0.8.0.
+	// The destination's `dedup_window`. Set only if it is not given, and would keep its stored value.
+	// Since 0.8.0.
 	DedupWindow   *durationpb.Duration `protobuf:"bytes,5,opt,name=dedup_window,json=dedupWindow,proto3" json:"dedup_window,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

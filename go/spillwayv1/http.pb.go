@@ -320,7 +320,9 @@ type OAuth2 struct {
 	// Joins `scopes` with commas instead of spaces.
 	CommaSeparatedScopes bool `protobuf:"varint,22,opt,name=comma_separated_scopes,json=commaSeparatedScopes,proto3" json:"comma_separated_scopes,omitempty"`
 	// Appends "-" and the destination's name to the path of the redirect URI (RFC 9700, 4.4.2.2).
-	OwnRedirectUri bool `protobuf:"varint,23,opt,name=own_redirect_uri,json=ownRedirectUri,proto3" json:"own_redirect_uri,omitempty"`
+	// If unset, it is true for a destination that gets its first `authorization_url`, and otherwise
+	// keeps its value, since the URI is registered at the provider.
+	OwnRedirectUri *bool `protobuf:"varint,23,opt,name=own_redirect_uri,json=ownRedirectUri,proto3,oneof" json:"own_redirect_uri,omitempty"`
 	// The `iss` parameter that the authorization response must have (RFC 9207).
 	AuthorizationIssuer string `protobuf:"bytes,24,opt,name=authorization_issuer,json=authorizationIssuer,proto3" json:"authorization_issuer,omitempty"`
 	// Where the text for `{account}` in the target's URL, `token_url` and `authorization_url` comes
@@ -507,8 +509,8 @@ func (x *OAuth2) GetCommaSeparatedScopes() bool {
 }
 
 func (x *OAuth2) GetOwnRedirectUri() bool {
-	if x != nil {
-		return x.OwnRedirectUri
+	if x != nil && x.OwnRedirectUri != nil {
+		return *x.OwnRedirectUri
 	}
 	return false
 }
@@ -1117,7 +1119,7 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vValuesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xce\b\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xe8\b\n" +
 	"\x06OAuth2\x12\x1b\n" +
 	"\ttoken_url\x18\x01 \x01(\tR\btokenUrl\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12#\n" +
@@ -1143,8 +1145,8 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\n" +
 	"code_grant\x18\x14 \x01(\tR\tcodeGrant\x12!\n" +
 	"\fdisable_pkce\x18\x15 \x01(\bR\vdisablePkce\x124\n" +
-	"\x16comma_separated_scopes\x18\x16 \x01(\bR\x14commaSeparatedScopes\x12(\n" +
-	"\x10own_redirect_uri\x18\x17 \x01(\bR\x0eownRedirectUri\x121\n" +
+	"\x16comma_separated_scopes\x18\x16 \x01(\bR\x14commaSeparatedScopes\x12-\n" +
+	"\x10own_redirect_uri\x18\x17 \x01(\bH\x00R\x0eownRedirectUri\x88\x01\x01\x121\n" +
 	"\x14authorization_issuer\x18\x18 \x01(\tR\x13authorizationIssuer\x12!\n" +
 	"\faccount_from\x18\x19 \x01(\tR\vaccountFrom\x12)\n" +
 	"\x10account_patterns\x18\x1a \x03(\tR\x0faccountPatterns\x12\x18\n" +
@@ -1155,7 +1157,8 @@ const file_spillway_v1_http_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vClaimsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"R\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x13\n" +
+	"\x11_own_redirect_uri\"R\n" +
 	"\fCertificates\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\tR\vcertificate\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x0e\n" +
@@ -1255,6 +1258,7 @@ func file_spillway_v1_http_proto_init() {
 	if File_spillway_v1_http_proto != nil {
 		return
 	}
+	file_spillway_v1_http_proto_msgTypes[1].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

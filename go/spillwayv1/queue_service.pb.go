@@ -311,7 +311,11 @@ type ProduceRecord struct {
 	// means now. Cannot be combined with `delay`.
 	DeliverAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
 	// The message's lane; default LIVE. Until all nodes run 0.4.0, every message is LIVE.
-	Lane          Lane `protobuf:"varint,10,opt,name=lane,proto3,enum=spillway.v1.Lane" json:"lane,omitempty"`
+	Lane Lane `protobuf:"varint,10,opt,name=lane,proto3,enum=spillway.v1.Lane" json:"lane,omitempty"`
+	// The record is an event that its origin may resend hours later, as a phone, a webhook's sender or
+	// an import does. If the destination has the default `dedup_window` of 10 minutes, the `dedup_id`
+	// is then remembered for 24 hours. Every record for a route counts as an event. Since 0.9.0.
+	IsEvent       bool `protobuf:"varint,11,opt,name=is_event,json=isEvent,proto3" json:"is_event,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -414,6 +418,13 @@ func (x *ProduceRecord) GetLane() Lane {
 		return x.Lane
 	}
 	return Lane_LANE_UNSPECIFIED
+}
+
+func (x *ProduceRecord) GetIsEvent() bool {
+	if x != nil {
+		return x.IsEvent
+	}
+	return false
 }
 
 // The response to one ProduceRequest.
@@ -1969,7 +1980,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\x0eProduceRequest\x12\x1f\n" +
 	"\vproducer_id\x18\x01 \x01(\tR\n" +
 	"producerId\x124\n" +
-	"\arecords\x18\x02 \x03(\v2\x1a.spillway.v1.ProduceRecordR\arecords\"\x93\x03\n" +
+	"\arecords\x18\x02 \x03(\v2\x1a.spillway.v1.ProduceRecordR\arecords\"\xae\x03\n" +
 	"\rProduceRecord\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x10\n" +
@@ -1982,7 +1993,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\n" +
 	"deliver_at\x18\t \x01(\v2\x1a.google.protobuf.TimestampR\tdeliverAt\x12%\n" +
 	"\x04lane\x18\n" +
-	" \x01(\x0e2\x11.spillway.v1.LaneR\x04lane\"\x7f\n" +
+	" \x01(\x0e2\x11.spillway.v1.LaneR\x04lane\x12\x19\n" +
+	"\bis_event\x18\v \x01(\bR\aisEvent\"\x7f\n" +
 	"\x0fProduceResponse\x12\x1c\n" +
 	"\tsequences\x18\x01 \x03(\x06R\tsequences\x12.\n" +
 	"\x06errors\x18\x02 \x03(\v2\x16.spillway.v1.ItemErrorR\x06errors\x12\x1e\n" +

@@ -248,6 +248,9 @@ func (a *attribute) fallback(siblings object) any {
 		}
 		return siblings[name]
 	}
+	if name := a.DefaultNeeds; name != "" && siblings[name] == nil {
+		return false
+	}
 	if name := a.DefaultAtLeast; name != "" {
 		least := a.parent.child(name).normal(siblings[name], siblings)
 		other, _ := parseDuration(textOf(least))

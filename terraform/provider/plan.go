@@ -66,7 +66,11 @@ func (a *attribute) plannedObject(config, prior any) any {
 	a.copyMisspellings(found, given)
 	for _, child := range a.Attributes {
 		if !child.Output {
-			found[child.Name] = child.planned(given[child.Name], before[child.Name], given)
+			value := given[child.Name]
+			if value == nil && child.isKeptIn(before) {
+				value = before[child.Name]
+			}
+			found[child.Name] = child.planned(value, before[child.Name], given)
 			// A replacement is planned again without a prior state. Without one, outputs such as a token's secret must stay.
 			changed = changed || !child.Replaces && !equal(found[child.Name], before[child.Name])
 		}
@@ -79,6 +83,14 @@ func (a *attribute) plannedObject(config, prior any) any {
 		}
 	}
 	return found
+}
+
+// isKeptIn says whether a prior object has the attribute's earlier default. Nodes keep that, too, when a change leaves it out.
+func (a *attribute) isKeptIn(prior object) bool {
+	if a.Kept == nil || prior[a.Name] == nil || a.DefaultNeeds != "" && prior[a.DefaultNeeds] == nil {
+		return false
+	}
+	return equal(a.normal(prior[a.Name], prior), a.normal(a.Kept, prior))
 }
 
 // same says whether two planned values mean the same. They may differ even so: a plan must keep an empty value apart from null.

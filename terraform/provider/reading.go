@@ -37,6 +37,9 @@ func (r *reading) object(a *attribute, message protoreflect.Message, prior objec
 		if child.Proto != "" && child.Attributes == nil {
 			values[child.Name] = child.get(message)
 		}
+		if child.DefaultNeeds != "" && values[child.Name] == nil {
+			values[child.Name] = false // a stored switch is unset only if it is off
+		}
 		if child.FieldRules {
 			values[child.Name] = operatorPaths(message, child)
 		}

@@ -135,14 +135,14 @@ func (a *attribute) merged(recipe, written object) object {
 	return found
 }
 
-// withDefaults returns what is written, with the recipe's values in place of defaults, so that a plan shows no default that is not used.
-func (a *attribute) withDefaults(written, config object) object {
+// withDefaults returns what is written, with the planned values in place of defaults, so that a plan shows no default that is not used.
+func (a *attribute) withDefaults(written, plan object) object {
 	found := maps.Clone(written)
 	for _, child := range a.Attributes {
 		if inner := objectOf(written[child.Name]); child.Kind == kindObject && inner != nil {
-			found[child.Name] = child.withDefaults(inner, objectOf(config[child.Name]))
+			found[child.Name] = child.withDefaults(inner, objectOf(plan[child.Name]))
 		} else if written[child.Name] == nil && child.Default != nil {
-			found[child.Name] = config[child.Name]
+			found[child.Name] = plan[child.Name]
 		}
 	}
 	return found

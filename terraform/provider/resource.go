@@ -111,7 +111,7 @@ func (r *managed) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest
 	}
 	plan := r.schema.plan(config, prior, &resp.Diagnostics)
 	if r.schema.child(withRecipe) != nil {
-		plan = r.schema.folded(objectOf(r.schema.plannedObject(r.schema.withDefaults(written, config), before)), plan)
+		plan = r.schema.folded(objectOf(r.schema.plannedObject(r.schema.withDefaults(written, plan), before)), plan)
 	}
 	for _, child := range r.schema.Attributes {
 		if prior != nil && child.Replaces && !child.same(plan[child.Name], prior[child.Name]) {

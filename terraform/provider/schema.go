@@ -51,8 +51,10 @@ type attribute struct {
 	Default        any
 	DefaultFrom    string   `json:"default_from"`     // the default is the value of this sibling
 	DefaultAtLeast string   `json:"default_at_least"` // the default grows with this sibling
-	EmptyIsUnset   bool     `json:"empty_is_unset"`   // nodes do not tell {} from null
-	NodeEntries    []string `json:"node_entries"`     // entries that nodes add to a table for older programs
+	DefaultNeeds   string   `json:"default_needs"`    // a switch is off by default unless this sibling is set
+	Kept           any      // an earlier default, which a resource keeps while its configuration is silent
+	EmptyIsUnset   bool     `json:"empty_is_unset"` // nodes do not tell {} from null
+	NodeEntries    []string `json:"node_entries"`   // entries that nodes add to a table for older programs
 
 	JSON      bool   // of a text: its formatting has no meaning
 	Unordered bool   // of a list: neither order nor repetition has a meaning

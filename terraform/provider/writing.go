@@ -32,6 +32,8 @@ func (w *writing) object(a *attribute, message protoreflect.Message, plan object
 			err = w.secret(child, message)
 		case value == nil && setByCustomer(message, child, ""):
 		case value == nil && child.Twin != "" && slices.Contains(w.after, any(child.twin().path)):
+		case child.DefaultNeeds != "" && plan[child.DefaultNeeds] == nil && value == false:
+			child.clear(message)
 		case child.Attributes != nil:
 			err = w.nested(child, message, value)
 		default:

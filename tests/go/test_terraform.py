@@ -686,6 +686,45 @@ async def test_a_change_since_the_plan_is_not_overwritten(tofu: Tofu, client: Cl
     assert (rotated.policy.ttl, rotated.http.signing_secrets) == (3600, (rotation.signing_secret,))
 
 
+async def test_earlier_defaults_stay_while_the_configuration_is_silent(
+    tofu: Tofu, client: Client
+) -> None:
+    """A new destination gets today's, also from a recipe."""
+
+    def write(http: dict[str, Any], oauth2: dict[str, Any], **more: Any) -> None:
+        login = {
+            "authorization_url": "https://login.example/authorize",
+            "token_url": "https://login.example/token",
+            "client_id": "app",
+        }
+        own = {"http": {"url": "https://a.example", "oauth2": login | oauth2, **http}}
+        recipe = {
+            "recipe": "hubspot",
+            "recipe_values": {"client_id": "app", "client_secret": "hush", "refresh_token": "hush"},
+            **({"http": {"oauth2": oauth2}} if oauth2 else {}),
+        }
+        tofu.write(
+            destination={
+                "own": {"name": "kept-own", **own, **more},
+                "recipe": {"name": "kept-recipe", **recipe, **more},
+            }
+        )
+
+    async def settings() -> tuple[Any, ...]:
+        own, recipe = (await client.admin.get_destinations(["kept-own", "kept-recipe"])).values()
+        uris = own.http.oauth2.own_redirect_uri, recipe.http.oauth2.own_redirect_uri
+        return own.policy.dedup_window, own.http.concurrency_max, *uris
+
+    write({}, {})
+    tofu.apply()
+    assert await settings() == (600, "auto", True, True) and tofu.plan() == {}
+    write({"concurrency_max": 16}, {"own_redirect_uri": False}, dedup_window="24h")
+    tofu.apply()
+    write({}, {}, weight=2)
+    tofu.apply()
+    assert await settings() == (86_400, 16, False, False) and tofu.plan() == {}
+
+
 async def test_values_that_are_known_only_after_apply(tofu: Tofu, client: Client) -> None:
     """Plans hold for a URL, a secret, a whole target, and what a default depends on. Ignoring a
     target keeps its secrets."""

@@ -40,7 +40,7 @@ again = Directory()
 again.load(iter(rows))
 found = destination_from_pb(destination_proto(again.destinations["d"]))
 assert as_tables([found], []) == {
-    "destination": [{"name": "d", "grace": 5.0, "share": 0.25, "loud": False}]
+    "destination": [{"name": "d", "grace": "5s", "share": 0.25, "loud": False}]
 }
 
 # Older nodes: they read policies that do not set the fields, and never get others.

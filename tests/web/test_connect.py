@@ -98,7 +98,7 @@ def test_a_customer_connects_and_connects_again_and_its_browser_sees_no_secret(s
         button(opened.value, word).click(no_wait_after=True)
         return opened.value
 
-    with oauth_server(f"{server.url}/customers/portal-callback") as tool:
+    with oauth_server(f"{server.url}/customers/portal-callback-crm") as tool:
         url, page, seen = link(server), browser.new_context().new_page(), []
         server.call(
             "CreateDestination",
@@ -174,7 +174,6 @@ def test_an_account_is_connected_and_removed_in_an_app_with_an_opener_policy(ser
                         token_url="http://{account}/token",
                         account_from="customer",
                         account_patterns=[host],
-                        own_redirect_uri=True,
                     ),
                 },
             },

@@ -108,7 +108,7 @@ def world(tmp_path_factory):
         brand = "--portal-name", "Northwind Data", "--portal-color", "#4b2e83"
         server = stack.enter_context(production_hub(directory, web=brand, https=True))
         aws = stack.enter_context(aws_server(directory))
-        login = stack.enter_context(oauth_server(f"{server.url}/customers/portal-callback"))
+        login = stack.enter_context(oauth_server(f"{server.url}/customers/portal-callback-hubspot"))
         tools = {name: kind() for name, kind in STAND_INS.items()} | {
             name: kind(aws) for name, kind in AWS.items()
         }

@@ -20,7 +20,6 @@ from spillway.cluster.exports import SNAPSHOT_BYTES_PER_SECOND
 from spillway.cluster.raft.configuration import VOTERS_MAX
 from spillway.contract.files.text import parse_toml, text_of
 from spillway.contract.limits import (
-    DEDUP_MS_MAX,
     PAYLOAD_BYTES_CEILING,
     PAYLOAD_BYTES_MAX,
     SHARDS_MAX,
@@ -29,6 +28,9 @@ from spillway.contract.processes import PORT_STEP, PROCESSES_MAX
 from spillway.system.listening import is_loopback
 from spillway.system.telemetry.endpoint import is_http
 from spillway.system.telemetry.logs import FORMATS
+
+# `spillway init` once wrote these into node.toml, so a file may have them. They have no effect.
+_RETIRED = ("auto_concurrency", "default_dedup_window_seconds")
 
 
 class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -104,16 +106,6 @@ class NodeConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     auto_create: Annotated[
         bool, "create a destination automatically when the first message is sent to it"
     ] = True
-    default_dedup_window_seconds: Annotated[
-        int,
-        "dedup_window of a destination that is applied without one. 0 means 10 minutes. Use the "
-        "same value on all nodes",
-    ] = 0
-    auto_concurrency: Annotated[
-        bool,
-        "set http.concurrency_max to auto in a destination that is applied without it. Use the "
-        "same value on all nodes",
-    ] = False
     events_after_seconds: Annotated[
         int, "how long deliveries must fail before a notification is sent to spillway.events"
     ] = 300
@@ -394,7 +386,8 @@ def given(
         except ValueError as error:
             raise ConfigError(f"{path_source}: {path}: {error}") from None
         for name, value in table.items():
-            take(f"file {path}", name, value)
+            if name not in _RETIRED:
+                take(f"file {path}", name, value)
 
     for name, *_ in _fields():
         if (text := env.get("SPILLWAY_" + name.upper())) is not None:
@@ -446,12 +439,6 @@ def validate(config: NodeConfig) -> NodeConfig:
     )
     _require(config, "ingress_bytes_max", config.ingress_bytes_max >= 1 << 20, "at least 1 MiB")
     _require(config, "commit_interval_ms", 0 <= config.commit_interval_ms <= 120, "from 0 to 120")
-    _require(
-        config,
-        "default_dedup_window_seconds",
-        0 <= config.default_dedup_window_seconds <= DEDUP_MS_MAX // 1000,
-        f"from 0 to {DEDUP_MS_MAX // 1000}",
-    )
     _require(config, "disk_free_bytes_min", config.disk_free_bytes_min >= 0, "at least 0")
     _require(config, "destination_disk_percent", config.destination_disk_percent >= 0, "at least 0")
     _require(

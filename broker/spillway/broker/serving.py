@@ -18,7 +18,6 @@ from spillway.broker.services.admin.breakers import BreakerHandlers
 from spillway.broker.services.admin.cluster import ClusterService, TopologyView
 from spillway.broker.services.admin.code_exchanges import CodeExchanges
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
-from spillway.broker.services.admin.convert.node_defaults import NodeDefaults
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.counts import DeliveryCounts
 from spillway.broker.services.admin.credential_states import CredentialStateHandler
@@ -230,8 +229,6 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
 
     syncs = SyncHandlers(meta_leader, shards)
     tables = TablesHandlers(meta_leader, shards)
-    config = node.context.config
-    defaults = NodeDefaults(config.default_dedup_window_seconds, config.auto_concurrency)
     warehouses = MissedWarehouses(node.context, node.meta, node.settings, syncs.last_syncs)
     missed = MissedTargets(node.context, node.meta, node.settings, warehouses)
     search = MessageIdSearch(node.context, meta_leader, shards, explain, missed)
@@ -272,7 +269,6 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
             node.context.spare_time,
             warnings,
             now_ms,
-            defaults,
         ),
         TenantDeletion(meta_leader, shards, store, tenants, trials, messages.PurgeMessages),
         erasures,
@@ -344,7 +340,6 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
             warnings,
             routes,
             now_ms,
-            defaults,
         ),
     )
 

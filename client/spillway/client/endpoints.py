@@ -97,7 +97,8 @@ class OAuth2:
     # Join scopes with commas instead of spaces
     comma_separated_scopes: bool = False
     # Append - and the destination's name to the redirect URI, which prevents mix-up attacks
-    own_redirect_uri: bool = False
+    # (default true)
+    own_redirect_uri: bool | None = None
     # Reject an authorization unless the provider's redirect has this iss (up to 2,048 bytes)
     authorization_issuer: str = ""
     # Where the value of {account} in URLs comes from: customer, redirect.PARAMETER or token.FIELD
@@ -208,7 +209,7 @@ class HttpTarget:
     # Timeout for each request (100 ms to 10 min, default 10 s)
     timeout: float | None = None
     # Maximum concurrent requests from each dispatcher. auto adapts the limit to the receiver (1 to
-    # 8,192, default 16)
+    # 8,192, default "auto")
     concurrency_max: int | Literal["auto"] | None = None
     # Headers to add to every request, up to 8 KiB in total (up to 64)
     headers: Mapping[str, str] = field(default_factory=dict, hash=False, repr=False)

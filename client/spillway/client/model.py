@@ -47,6 +47,13 @@ class BulkRecord(Record):
     __slots__ = ()
 
 
+class EventRecord(Record):
+    """A record that its origin may resend hours later. If its destination has the default
+    `dedup_window`, its `dedup_id` is remembered for 24 hours, as it is for a route."""
+
+    __slots__ = ()
+
+
 class Receipt(NamedTuple):
     """Confirms that a record is on the disks of a majority of its shard's replicas."""
 
@@ -602,7 +609,8 @@ class Route:
     targets: tuple[RouteTarget, ...]
     # The version that you read. An update with this etag fails if the route has changed.
     etag: str = ""
-    # Seconds for which the route remembers a `dedup_id`. None means its targets' longest window.
+    # Seconds for which the route remembers a `dedup_id`. None means its targets' longest window
+    # for events, which is 24 hours by default.
     dedup_window: float | None = None
 
 

@@ -149,8 +149,9 @@ class DeliveryPolicy:
     tenants: Mapping[str, TenantPolicy] = field(default_factory=dict, hash=False)
     # Lower the combined concurrency of tenants that keep failing, and raise it as they recover
     adaptive_limit: AdaptiveLimit | None = None
-    # Drop a record if its queue received the same dedup_id within this time (1 s to 7 days, default
-    # 10 min)
+    # Drop a record if its queue received the same dedup_id within this time. With the default,
+    # routes, Segment's API, incoming webhooks and Kafka get 24 hours (1 s to 7 days, default 10
+    # min)
     dedup_window: float | None = None
     # Multiply the delay by this factor after each retry (exponential backoff) (1 to 10, default 2)
     backoff_factor: float | None = None

@@ -23,6 +23,9 @@ PAYLOAD_BYTES_CEILING = FRAME_BYTES_MAX // 2  # the most that a node can be set 
 DELAY_MS_MAX = 7 * 24 * 3600 * 1000
 # Each dedup id takes up a row for this long.
 DEDUP_MS_MIN, DEDUP_MS_MAX = 1000, 7 * 24 * 3600 * 1000
+# The default window is short, because the senders of jobs may use an id again on purpose. An
+# event's id is never meant twice, and a phone that was offline resends it hours later.
+DEDUP_MS, EVENT_DEDUP_MS = 600_000, 24 * 3600 * 1000
 TTL_MS_MAX = 366 * 24 * 3600 * 1000
 LEASE_MS_MIN = 1_000
 LEASE_MS_MAX = 12 * 3600 * 1000

@@ -16,8 +16,10 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from spillway.contract.limits import (
+    DEDUP_MS,
     DEDUP_MS_MAX,
     DEDUP_MS_MIN,
+    EVENT_DEDUP_MS,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
     RUN_MESSAGES_MAX,
@@ -93,6 +95,15 @@ class Field(NamedTuple):
     # If above 0, the entries of TEXTS are sentences of up to this many bytes, and not names. They
     # may have commas, so people type each on its own line.
     line_bytes_max: int = 0
+    # A value that destinations once got without asking for it. One that has it keeps it when a
+    # change leaves the field out, so that applying an unchanged file changes nothing.
+    kept: Any = None
+    default_needs: str = ""  # a field beside it, without which neither `default` nor `kept` applies
+
+    def if_omitted(self, stored: Any) -> Any:
+        """Returns the value after a change that leaves the field out. `stored` is the value before
+        the change, or None if there was none."""
+        return stored if stored is not None and stored == self.kept else self.default
 
     @property
     def range(self) -> str:
@@ -476,9 +487,14 @@ FIELDS = named(
                 SECONDS,
                 least=DEDUP_MS_MIN // 1000,
                 most=DEDUP_MS_MAX // 1000,
-                default=600.0,
+                default=DEDUP_MS / 1000,
+                kept=EVENT_DEDUP_MS / 1000,
                 topic=KEPT,
-                help="Drop a record if its queue received the same `dedup_id` within this time",
+                help=(
+                    "Drop a record if its queue received the same `dedup_id` within this time. "
+                    "With the default, routes, Segment's API, incoming webhooks and Kafka get 24 "
+                    "hours"
+                ),
             ),
             Field(
                 "backoff_factor",

@@ -17,13 +17,15 @@ from spillway.client.errors import (
 )
 from spillway.client.model import Destination
 from spillway.client.policy import DeliveryPolicy, NackPolicy
+from spillway.contract.dedup import event_window
 from spillway.contract.hashing import OVERFLOW_PREFIX
+from spillway.contract.limits import EVENT_DEDUP_MS
 from spillway.contract.text import arguments
 
-DEDUP_SECONDS = 600.0  # the default of `dedup_window`
+DEDUP_SECONDS = EVENT_DEDUP_MS / 1000  # the default window for events
 # A repeated record that entered the overflow might wait there until the target has forgotten its
 # id. So the overflow itself recognises repeats, for a whole day.
-OVERFLOW_POLICY = DeliveryPolicy(backoff_cap=10.0, dedup_window=24 * 3600.0)
+OVERFLOW_POLICY = DeliveryPolicy(backoff_cap=10.0, dedup_window=DEDUP_SECONDS)
 
 
 def overflow_of(group: str, target: str) -> str:
@@ -93,7 +95,7 @@ async def _window_or_targets(admin: Admin, name: str) -> tuple[float, set[str]]:
     try:
         route = await admin.get_route(name)
     except NotFound:
-        return (await admin.get_destination(name)).policy.dedup_window or DEDUP_SECONDS, set()
+        return event_window((await admin.get_destination(name)).policy.dedup_window), set()
     return (
         (route.dedup_window, set())
         if route.dedup_window

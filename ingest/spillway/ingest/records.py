@@ -24,6 +24,7 @@ from operator import attrgetter, methodcaller
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
+from spillway.client import EventRecord
 from spillway.client.model import Record
 from spillway.contract.hashing import UNNAMED as UNNAMED  # the prefix "unnamed:"
 from spillway.contract.hashing import binary_key, is_name
@@ -228,7 +229,7 @@ class Rules:
         """Returns the record for the target from a message that the overflow has stored whole, so
         not from a pointer. `key` is the message's ordering key. Raises BadRecord."""
         if not id.startswith(UNNAMED):
-            return Record(self.target, payload, tenant, key, headers, id, dedup_id=id)
+            return EventRecord(self.target, payload, tenant, key, headers, id, dedup_id=id)
         original_headers = dict(headers)
         try:
             kafka_key = b64decode(original_headers.pop(KAFKA_KEY, ""))
@@ -249,7 +250,7 @@ class Rules:
         """Makes a record of Kafka's key, value and headers. Raises BadRecord."""
         tenant = self._tenant(key, value, headers)
         ordering_key = self._key(key, value, headers)
-        return Record(self.target, value, tenant, ordering_key, headers, id, dedup_id=id)
+        return EventRecord(self.target, value, tenant, ordering_key, headers, id, dedup_id=id)
 
     def _overflow_record(
         self,

@@ -727,7 +727,10 @@ class DeliveryPolicy(_message.Message):
 
     @_builtins.property
     def dedup_window(self) -> _duration_pb2.Duration:
-        """How long a record's `dedup_id` is recognised; 1 s to 7 days, default 10 min."""
+        """How long a record's `dedup_id` is recognised; 1 s to 7 days, default 10 min. With 10 min, the
+        ids of events are recognised for 24 h; see `ProduceRecord.is_event`. An update that leaves it
+        unset keeps a window of 24 h.
+        """
 
     @_builtins.property
     def keep_delivered(self) -> _duration_pb2.Duration:
@@ -1141,8 +1144,9 @@ class HttpTarget(_message.Message):
     `url_per_tenant`.
     """
     concurrency_max: _builtins.int
-    """Maximum number of requests at a time from each dispatcher; 1 to 8192, default 16. Over HTTP,
-    "auto" is short for `concurrency_auto`.
+    """Maximum number of requests at a time from each dispatcher; 1 to 8192. Over HTTP, "auto" is
+    short for `concurrency_auto`. If both are unset, the target gets `concurrency_auto`, unless an
+    update finds 16 stored, which it keeps.
     """
     allow_private_addresses: _builtins.bool
     """Allows loopback, private and link-local addresses, too. Otherwise only public ones are called,
@@ -5855,7 +5859,8 @@ class Route(_message.Message):
     @_builtins.property
     def dedup_window(self) -> _duration_pb2.Duration:
         """For how long a record's `dedup_id` is recognised at the source: 1 s to 7 days. By default, the
-        longest window of the targets. Needs feature level 5.
+        longest window that the targets have for events, which is 24 h unless they set one. Needs
+        feature level 5.
         """
 
     def __init__(
@@ -6153,13 +6158,13 @@ class DefinitionVerdict(_message.Message):
     @_builtins.property
     def http(self) -> Global___HttpTarget:
         """The HTTP target as it would be stored. Set only if it would have sealed secrets, expiry times
-        for signing secrets, an AWS external id, or a default from the node's settings.
+        for signing secrets, an AWS external id, or a default that the node chooses.
         """
 
     @_builtins.property
     def dedup_window(self) -> _duration_pb2.Duration:
-        """The destination's `dedup_window`. Set only if it would come from the node's settings. Since
-        0.8.0.
+        """The destination's `dedup_window`. Set only if it is not given, and would keep its stored value.
+        Since 0.8.0.
         """
 
     def __init__(

@@ -378,7 +378,10 @@ class OAuth2(_message.Message):
     comma_separated_scopes: _builtins.bool
     """Joins `scopes` with commas instead of spaces."""
     own_redirect_uri: _builtins.bool
-    """Appends "-" and the destination's name to the path of the redirect URI (RFC 9700, 4.4.2.2)."""
+    """Appends "-" and the destination's name to the path of the redirect URI (RFC 9700, 4.4.2.2).
+    If unset, it is true for a destination that gets its first `authorization_url`, and otherwise
+    keeps its value, since the URI is registered at the provider.
+    """
     authorization_issuer: _builtins.str
     """The `iss` parameter that the authorization response must have (RFC 9207)."""
     account_from: _builtins.str
@@ -428,18 +431,20 @@ class OAuth2(_message.Message):
         code_grant: _builtins.str = ...,
         disable_pkce: _builtins.bool = ...,
         comma_separated_scopes: _builtins.bool = ...,
-        own_redirect_uri: _builtins.bool = ...,
+        own_redirect_uri: _builtins.bool | None = ...,
         authorization_issuer: _builtins.str = ...,
         account_from: _builtins.str = ...,
         account_patterns: _abc.Iterable[_builtins.str] | None = ...,
         account: _builtins.str = ...,
         grant_details: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_own_redirect_uri", b"_own_redirect_uri", "own_redirect_uri", b"own_redirect_uri"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["account", b"account", "account_from", b"account_from", "account_patterns", b"account_patterns", "audience", b"audience", "authorization_issuer", b"authorization_issuer", "authorization_url", b"authorization_url", "claims", b"claims", "client_id", b"client_id", "client_secret", b"client_secret", "code_grant", b"code_grant", "comma_separated_scopes", b"comma_separated_scopes", "credentials_in_body", b"credentials_in_body", "disable_pkce", b"disable_pkce", "grant_details", b"grant_details", "issuer", b"issuer", "key_id", b"key_id", "own_redirect_uri", b"own_redirect_uri", "parameters", b"parameters", "private_key", b"private_key", "refresh_token", b"refresh_token", "request_format", b"request_format", "scopes", b"scopes", "subject", b"subject", "token_header", b"token_header", "token_prefix", b"token_prefix", "token_url", b"token_url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_own_redirect_uri", b"_own_redirect_uri", "account", b"account", "account_from", b"account_from", "account_patterns", b"account_patterns", "audience", b"audience", "authorization_issuer", b"authorization_issuer", "authorization_url", b"authorization_url", "claims", b"claims", "client_id", b"client_id", "client_secret", b"client_secret", "code_grant", b"code_grant", "comma_separated_scopes", b"comma_separated_scopes", "credentials_in_body", b"credentials_in_body", "disable_pkce", b"disable_pkce", "grant_details", b"grant_details", "issuer", b"issuer", "key_id", b"key_id", "own_redirect_uri", b"own_redirect_uri", "parameters", b"parameters", "private_key", b"private_key", "refresh_token", b"refresh_token", "request_format", b"request_format", "scopes", b"scopes", "subject", b"subject", "token_header", b"token_header", "token_prefix", b"token_prefix", "token_url", b"token_url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__own_redirect_uri: _TypeAlias = _typing.Literal["own_redirect_uri"]  # noqa: Y015
+    _WhichOneofArgType__own_redirect_uri: _TypeAlias = _typing.Literal["_own_redirect_uri", b"_own_redirect_uri"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__own_redirect_uri) -> _WhichOneofReturnType__own_redirect_uri | None: ...
 
 Global___OAuth2: _TypeAlias = OAuth2  # noqa: Y015
 

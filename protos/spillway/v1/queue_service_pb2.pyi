@@ -198,6 +198,7 @@ class ProduceRecord(_message.Message):
     DEDUP_ID_FIELD_NUMBER: _builtins.int
     DELIVER_AT_FIELD_NUMBER: _builtins.int
     LANE_FIELD_NUMBER: _builtins.int
+    IS_EVENT_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination: 1 to 255 bytes of UTF-8, no control characters, no '*'."""
     tenant: _builtins.str
@@ -219,6 +220,11 @@ class ProduceRecord(_message.Message):
     """
     lane: Global___Lane.ValueType
     """The message's lane; default LIVE. Until all nodes run 0.4.0, every message is LIVE."""
+    is_event: _builtins.bool
+    """The record is an event that its origin may resend hours later, as a phone, a webhook's sender or
+    an import does. If the destination has the default `dedup_window` of 10 minutes, the `dedup_id`
+    is then remembered for 24 hours. Every record for a route counts as an event. Since 0.9.0.
+    """
     @_builtins.property
     def delay(self) -> _duration_pb2.Duration:
         """Delivers the message no earlier than this long from now. Not negative, at most 7 days; default
@@ -254,10 +260,11 @@ class ProduceRecord(_message.Message):
         dedup_id: _builtins.str = ...,
         deliver_at: _timestamp_pb2.Timestamp | None = ...,
         lane: Global___Lane.ValueType = ...,
+        is_event: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "deliver_at", b"deliver_at", "message", b"message", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedup_id", b"dedup_id", "delay", b"delay", "deliver_at", b"deliver_at", "destination", b"destination", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dedup_id", b"dedup_id", "delay", b"delay", "deliver_at", b"deliver_at", "destination", b"destination", "is_event", b"is_event", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -261,23 +261,6 @@ def test_the_commands_in_the_greeting_work(hub):
     assert hints and all(shell(hub, hint) for hint in hints)
 
 
-def test_destinations_get_the_defaults_of_the_hub_and_dry_runs_know_them(hub, tmp_path):
-    def settings():
-        found = hub.call("GetDestination", name="own")["destination"]
-        return found["policy"]["dedup_window"], bool(found["http"].get("concurrency_auto"))
-
-    file = tmp_path / "own.toml"
-    file.write_text('name = "own"\nhttp.url = "https://own.example/"\n')
-    hub.run("destination", "apply", "-f", str(file))
-    assert settings() == ("86400s", True)
-    for dry_run in (("--dry-run",), ()):
-        assert "own: unchanged" in hub.run("destination", "apply", "-f", str(file), *dry_run)
-    file.write_text(file.read_text() + 'http.concurrency_max = 16\ndedup_window = "10m"\n')
-    hub.run("destination", "apply", "-f", str(file))
-    assert settings() == ("600s", False)
-    hub.run("destination", "delete", "own", "--yes")
-
-
 def test_the_hub_violates_the_checklist_only_by_being_one_machine(hub):
     """It also offers webhooks, as the guide says."""
     guide = (ROOT / "docs/operate/hub.md").read_text()

@@ -131,8 +131,8 @@ def _forget_ids() -> Any:
     """I5: dedup ids do not reach the log."""
     option = by_shard.option_of
 
-    def without(record: Any, i: int, now: int, dedup_ms: int) -> Any:
-        return replace(option(record, i, now, dedup_ms), digest=b"")
+    def without(record: Any, i: int, now: int, dedup_ms: int, ttl_ms: int) -> Any:
+        return replace(option(record, i, now, dedup_ms, ttl_ms), digest=b"")
 
     return patch.object(by_shard, "option_of", without)
 

@@ -83,7 +83,9 @@ class _Authorizing(_Operator):
             for name in (SITE.name, *OWN)
         }
         logins[SITE.name] = replace(
-            logins[SITE.name], authorization_url="https://login.example/authorize"
+            logins[SITE.name],
+            authorization_url="https://login.example/authorize",
+            own_redirect_uri=False,
         )
 
         async def of_destination() -> None:

@@ -28,14 +28,17 @@ def admits():
 @pytest.fixture
 async def leader(tmp_path, admits):
     """Provides a node that leads everything at the newest feature level, and follows the settings
-    of tenants. "d" has a URL."""
+    of tenants. "d" has a URL, and nothing that needs a feature level, so a test may lower that."""
     made = World(tmp_path, admits)
     made.node.meta.directory.level = LEVEL_MAX
     made.host.lead()
     await made.admin(
         "CreateDestination",
         CreateDestinationRequest(
-            destination={"name": "d", "http": {"url": "https://all.example/"}}
+            destination={
+                "name": "d",
+                "http": {"url": "https://all.example/", "concurrency_max": 16},
+            }
         ),
     )
     following = asyncio.create_task(made.node.settings.run())

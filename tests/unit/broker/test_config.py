@@ -79,12 +79,10 @@ OTHER = {
     "processes": "2",
     "commit_interval_ms": "50",
     "admission": "false",
-    "default_dedup_window_seconds": "86400",
-    "auto_concurrency": "true",
 }
 LISTS, SWITCHES = (
     ("peers", "join"),
-    ("auto_create", "auto_demote", "allow_insecure", "admission", "auto_concurrency"),
+    ("auto_create", "auto_demote", "allow_insecure", "admission"),
 )
 TEXTS = [
     name for name, value in msgspec.to_builtins(NodeConfig()).items() if isinstance(value, str)
@@ -133,6 +131,12 @@ def test_nothing_said_is_a_cluster_of_one_on_loopback() -> None:
     assert all(
         is_loopback(split_address(n, getattr(config, n))[0]) for n in ("listen", "peer_listen")
     )
+
+
+def test_a_file_may_have_the_retired_settings_that_init_wrote(tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text("default_dedup_window_seconds = 86400\nauto_concurrency = true\n")
+    assert load(["--config", str(file)], {}) == NodeConfig()
 
 
 @pytest.mark.parametrize("name", OTHER)

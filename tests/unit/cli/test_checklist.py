@@ -40,13 +40,13 @@ MACHINE = of_node.Machine(
     is_clock_synchronized=True,
 )
 HTTP = {"url": "https://crm.example"}
+FIXED = HTTP | {"concurrency_max": 16}
 POLICY = {
     "name": "crm",
     "retention": {"bytes_max": "1GB"},
     "tenant_retention": {"bytes_max": "1MB"},
     "nack_policy": "skip",
-    "dedup_window": "24h",
-    "http": HTTP | {"concurrency_max": "auto"},
+    "http": HTTP,
 }
 WAREHOUSE = {"name": "postgres", "http": {"url_per_tenant": True, "warehouse": "postgres"}}
 WRONG = {
@@ -72,8 +72,8 @@ WRONG = {
     "tenant-retention": {"policy": {"tenant_retention": {}}},
     "nack-policy": {"policy": {"nack_policy": "block"}},
     "short-durations": {"policy": {"ttl": "7s"}},
-    "concurrency": {"policy": {"http": HTTP}},
-    "dedup-window": {"policy": {"dedup_window": "10m"}},
+    "concurrency": {"policy": {"http": FIXED}},
+    "dedup-window": {"policy": {"dedup_window": "1h"}, "archive": {"dedup_window": "1h"}},
     "consumers": {"consumers": 0},
     "unchecked": {"responds": False},
 }
@@ -87,6 +87,7 @@ def check(
     consumers=1,
     responds=True,
     others=(),
+    archive=(),
     **machine,
 ):
     own = (
@@ -100,7 +101,11 @@ def check(
     )
     destinations = [
         filled(parse_destination(one))
-        for one in (POLICY | dict(policy), {"name": "archive", "ordered": False}, *others)
+        for one in (
+            POLICY | dict(policy),
+            {"name": "archive", "ordered": False, **dict(archive)},
+            *others,
+        )
     ]
     return violations(
         status,
@@ -112,7 +117,7 @@ def check(
 
 
 def test_each_item_is_reported_by_itself():
-    assert not check() and not check(policy={"http": HTTP, "limit": {"leases_max": 4}})
+    assert not check() and not check(policy={"http": FIXED, "limit": {"leases_max": 4}})
     for item, wrong in WRONG.items():
         (found,) = check(**wrong)
         assert found.item == item and golden(found.text)
@@ -133,8 +138,8 @@ def test_a_shared_redirect_uri_is_reported_if_there_are_several_providers():
         }
         return POLICY | {"name": name, "http": POLICY["http"] | {"oauth2": login | more}}
 
-    assert not check(others=[offered("a")])
-    (found,) = check(others=[offered("a"), offered("b", own_redirect_uri=True)])
+    assert not check(others=[offered("a", own_redirect_uri=False)])
+    (found,) = check(others=[offered("a", own_redirect_uri=False), offered("b")])
     assert (found.item, found.subjects) == ("oauth-mix-up", ("a",))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from spillway.client import EventRecord
 from spillway.client.net import frames
 from spillway.contract.limits import PAYLOAD_BYTES_CEILING
 from spillway.ingest.records import BadRecord, Rules, id_of, place_of, source_of
@@ -43,6 +44,7 @@ def test_names_come_from_the_first_source_that_has_one(source: str, found: str) 
         kafka_record(value, b'{"id":7}', [("h", b"first"), ("h", b"last")])
     )
     assert record[:4] == ("target", value, found, found) and record.dedup_id == record.id
+    assert isinstance(record, EventRecord)
 
 
 @pytest.mark.parametrize(

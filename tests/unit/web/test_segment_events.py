@@ -102,7 +102,7 @@ def test_an_event_without_an_id_gets_one_of_its_own():
         one.dedup_id for one in without
     )
     assert all(json.loads(one.message.payload)["messageId"] == one.message.id for one in without)
-    assert own.message.id == own.dedup_id == "m"
+    assert own.message.id == own.dedup_id == "m" and own.is_event
 
 
 @pytest.mark.parametrize("odd", [b"1", b"NaN", b"-Infinity", b'"\\ud83d"', b'"\xe9"'])

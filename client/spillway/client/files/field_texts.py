@@ -210,6 +210,8 @@ def _put(owner: Any, path: list[Field], entry: str | None, value: Any) -> Any:
         normalize = str.lower if field.name == "headers" else str  # headers ignore case
         others = {name: item for name, item in old.items() if normalize(name) != normalize(entry)}
         new = others | ({} if value is None else {entry: value})
+    elif value is None and field.kept is not None and old == field.kept:
+        new = field.default  # nodes would keep the old value if the field were left out
     elif value is None:
         new = unset
     else:

@@ -26,7 +26,7 @@ def compared(
 ) -> tuple[str, Changes]:
     """Returns "created", "changed" or "unchanged", and what differs. Hides the values of
     secrets."""
-    pair = filled(old), filled(new)
+    pair = filled(old), filled(new, None if created else old)
     if pair[0].policy == pair[1].policy and pair[0].http == pair[1].http:
         return "created" if created else "unchanged", {}
 

@@ -17,20 +17,23 @@ from spillway.primitives.bounded_map import BoundedMap
 
 # How many filled policies are cached. In a large file, many destinations have the same one.
 FILLED_MAX = 1000
+_DEDUP_WINDOW = next(field for field in FIELDS["DeliveryPolicy"] if field.name == "dedup_window")
 _FILLED: BoundedMap[str, DeliveryPolicy] = BoundedMap(FILLED_MAX)
 
 
-def filled(destination: Destination) -> Destination:
+def filled(destination: Destination, stored: Destination | None = None) -> Destination:
     """Returns a destination as the broker stores it: with defaults for what is None, and without
-    limits that limit nothing."""
+    limits that limit nothing. `stored` is the version that it replaces."""
     key = repr(destination.policy)
     policy = _FILLED.get(key)
     if policy is None:
         policy = _FILLED[key] = _filled_policy("DeliveryPolicy", destination.policy)
+    if stored is not None and not destination.policy.dedup_window:
+        policy = replace(policy, dedup_window=_DEDUP_WINDOW.if_omitted(stored.policy.dedup_window))
     http = destination.http
-    return replace(
-        destination, policy=policy, http=None if http is None else _filled_http("HttpTarget", http)
-    )
+    if http is not None:
+        http = _filled_http("HttpTarget", http, stored and stored.http)
+    return replace(destination, policy=policy, http=http)
 
 
 def _filled_policy(kind: str, given: Any) -> Any:
@@ -59,13 +62,20 @@ def _filled_policy(kind: str, given: Any) -> Any:
     return CLASSES[kind](**found)
 
 
-def _filled_http(kind: str, given: Any) -> Any:
+def _filled_http(kind: str, given: Any, stored: Any = None) -> Any:
     """Fills in an HTTP target, or a part of one, and sorts what has no order."""
     found: dict[str, Any] = {}
     for field in HTTP_FIELDS[kind]:
         value = getattr(given, field.name)
         if field.kind in HTTP_FIELDS:
-            found[field.name] = value and _filled_http(field.kind, value)
+            before = getattr(stored, field.name, None)
+            found[field.name] = value and _filled_http(field.kind, value, before)
+        elif field.default_needs and not getattr(given, field.default_needs):
+            found[field.name] = value or None
+        elif field.kept is not None:
+            is_given = value is False or value
+            before = getattr(stored, field.name, None)
+            found[field.name] = value if is_given else field.if_omitted(before)
         elif field.kind in (TABLE, STATUSES):
             found[field.name] = dict(sorted(value.items()))
         elif field.kind == CHOICES:

@@ -37,6 +37,7 @@ from spillway.v1 import message_pb2
 _CONTROL = re.compile("[\x00-\x1f\x7f-\x9f]")
 RECORD_BYTES_MAX = FRAME_BYTES_MAX - 1024  # leaves room for a producer id in the frame
 IN_BULK_LANE = b"\x50\x02"  # sets field 10 of a ProduceRecord, its lane, to LANE_BULK
+IS_EVENT = b"\x58\x01"  # sets field 11, `is_event`
 _ONE_BYTE_LENGTHS = 0x80  # a smaller length is a varint of one byte, which is also ASCII
 _UNLIMITED_MS = 1 << 60  # later than any datetime
 

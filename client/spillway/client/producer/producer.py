@@ -44,7 +44,7 @@ from spillway.client.errors import (
     wrong_type,
 )
 from spillway.client.lanes import record_type
-from spillway.client.model import BulkRecord, Receipt, Record
+from spillway.client.model import BulkRecord, EventRecord, Receipt, Record
 from spillway.client.net import frames
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff, Verdict, verdict_of
@@ -667,6 +667,8 @@ class Producer:
             options = frames.record_options(delay, deliver_at, ttl, dedup_id)
         if isinstance(record, BulkRecord):
             options += frames.IN_BULK_LANE
+        elif isinstance(record, EventRecord):
+            options += frames.IS_EVENT
         try:
             track, name = self._queue_names[destination, tenant, key]
         except (KeyError, TypeError):  # TypeError: not a name, but something unhashable

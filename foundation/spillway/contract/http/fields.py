@@ -324,7 +324,9 @@ FIELDS = named(
             Field(
                 "own_redirect_uri",
                 SWITCH,
-                default=False,
+                default=True,
+                kept=False,
+                default_needs="authorization_url",
                 level=7,
                 help=(
                     "Append `-` and the destination's name to the redirect URI, which prevents "
@@ -616,7 +618,8 @@ FIELDS = named(
                 COUNT_OR_AUTO,
                 least=1,
                 most=CONCURRENCY_MAX,
-                default=CONCURRENCY,
+                default="auto",
+                kept=CONCURRENCY,
                 option="--concurrency-max",
                 inherited_by=ALL_URLS,
                 help=(
@@ -1089,7 +1092,7 @@ def levels(message: Any) -> dict[str, int]:
     for field, value in (
         (known[descriptor.name], value)
         for descriptor, value in message.ListFields()
-        if descriptor.name in known
+        if descriptor.name in known and value is not False
     ):
         found[field.name] = (
             max(field.level, level_of(value))

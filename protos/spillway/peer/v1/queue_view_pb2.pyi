@@ -360,6 +360,7 @@ class ProduceRecordView(_message.Message):
     DEDUP_ID_FIELD_NUMBER: _builtins.int
     DELIVER_AT_FIELD_NUMBER: _builtins.int
     LANE_FIELD_NUMBER: _builtins.int
+    IS_EVENT_FIELD_NUMBER: _builtins.int
     COPY_SEQUENCE_FIELD_NUMBER: _builtins.int
     DELIVER_UNIX_MS_FIELD_NUMBER: _builtins.int
     EXPIRE_UNIX_MS_FIELD_NUMBER: _builtins.int
@@ -382,6 +383,8 @@ class ProduceRecordView(_message.Message):
     """As in spillway.v1."""
     lane: _builtins.int
     """A spillway.v1.Lane."""
+    is_event: _builtins.bool
+    """As in spillway.v1."""
     copy_sequence: _builtins.int
     """For a copy that a route makes: the sequence of the message in the source's shard. It never
     decreases, and copies of one message are in one request.
@@ -427,6 +430,7 @@ class ProduceRecordView(_message.Message):
         dedup_id: _builtins.str = ...,
         deliver_at: _timestamp_pb2.Timestamp | None = ...,
         lane: _builtins.int = ...,
+        is_event: _builtins.bool = ...,
         copy_sequence: _builtins.int = ...,
         deliver_unix_ms: _builtins.int = ...,
         expire_unix_ms: _builtins.int = ...,
@@ -438,7 +442,7 @@ class ProduceRecordView(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["delay", b"delay", "deliver_at", b"deliver_at", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "copy_sequence", b"copy_sequence", "dedup_digest", b"dedup_digest", "dedup_id", b"dedup_id", "dedup_until_unix_ms", b"dedup_until_unix_ms", "delay", b"delay", "deliver_at", b"deliver_at", "deliver_unix_ms", b"deliver_unix_ms", "destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "held", b"held", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "throttled", b"throttled", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choice", b"choice", "copy_sequence", b"copy_sequence", "dedup_digest", b"dedup_digest", "dedup_id", b"dedup_id", "dedup_until_unix_ms", b"dedup_until_unix_ms", "delay", b"delay", "deliver_at", b"deliver_at", "deliver_unix_ms", b"deliver_unix_ms", "destination", b"destination", "expire_unix_ms", b"expire_unix_ms", "held", b"held", "is_event", b"is_event", "key", b"key", "lane", b"lane", "message", b"message", "producer_sequence", b"producer_sequence", "tenant", b"tenant", "throttled", b"throttled", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

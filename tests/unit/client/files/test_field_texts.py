@@ -21,6 +21,7 @@ from spillway.client.admin.convert import FIELDS
 from spillway.client.files.field_keys import DESTINATION_KEYS
 from spillway.client.files.field_texts import key_of, texts_of, update_mask, with_texts
 from spillway.client.files.policy_changes import compared, worded
+from spillway.client.files.policy_defaults import filled
 from spillway.contract import policy as kinds
 
 URL = "https://crm.example/"
@@ -42,13 +43,19 @@ SAMPLES = {
     kinds.BYTES: "10MiB",
     kinds.NUMBER: "0.25",
     kinds.SECONDS: "45s",
-    kinds.COUNT_OR_AUTO: "auto",
+    kinds.COUNT_OR_AUTO: "7",
     kinds.TEXT: ' a, "b"\n',
     kinds.TEXTS: "a, b",
     kinds.TABLE: "a, b",
     kinds.STATUSES: "park",
     kinds.NACK_POLICY: "skip",
 }
+
+
+def test_removing_an_earlier_default_asks_for_todays():
+    """Nodes would keep the value if the field were only left out."""
+    fixed = with_texts(PLAIN, {"http.concurrency_max": "16"})
+    assert with_texts(fixed, {"http.concurrency_max": ""}).http.concurrency_max == "auto"
 
 
 def test_every_field_is_set_shown_and_removed_by_its_key():
@@ -65,13 +72,14 @@ def test_every_field_is_set_shown_and_removed_by_its_key():
             field.choices[-1] if field.choices else str(not field.default).lower()
         )
         name = f"{key}.4.04" if field.kind in (kinds.TABLE, kinds.STATUSES) else key
-        changed = with_texts(PLAIN, {name: text})
+        needed = f"{key.rpartition('.')[0]}.{field.default_needs}"
+        plain = with_texts(PLAIN, {needed: URL}) if field.default_needs else PLAIN
+        changed = with_texts(plain, {name: text})
         assert texts_of(changed)[name] == text or field.secret, key
-        assert changed != PLAIN and with_texts(changed, texts_of(changed)) == changed, key
+        assert changed != plain and with_texts(changed, texts_of(changed)) == changed, key
         part = key.rpartition(".")[0]
-        assert (
-            with_texts(changed, {part if part in ("http.batch", "http.aws") else name: ""}) == PLAIN
-        ), key
+        removed = with_texts(changed, {part if part in ("http.batch", "http.aws") else name: ""})
+        assert removed == plain or (field.kept is False and filled(removed) == filled(plain)), key
 
 
 def test_texts_are_read_as_in_files():

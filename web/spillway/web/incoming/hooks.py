@@ -196,6 +196,7 @@ def _send_request(
         tenant=hook.tenant,
         key=hook.key_field and as_name(field(hook.key_field)),
         dedup_id=dedup_id,
+        is_event=True,
         message={"id": event_id, "headers": headers, "payload": body},
     )
     return request

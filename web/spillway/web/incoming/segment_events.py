@@ -142,6 +142,7 @@ def records(
             tenant=tenant,
             key=name_in(event, "userId") or name_in(event, "anonymousId"),
             dedup_id=dedup_id,
+            is_event=True,
         )
         message = record.message
         message.id, message.payload, headers = event_id, payload, message.headers

@@ -23,6 +23,7 @@ from spillway.broker.core.policy import Policy, suffixes_of
 from spillway.broker.core.queue_names import TargetName, encode_target, split_endpoint
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import Subscription, TenantSettings
+from spillway.contract.dedup import event_window_ms
 from spillway.contract.event_names import name_of_message
 from spillway.contract.filters import Filter, FilterError, compile_filter
 from spillway.primitives.bounded_map import BoundedMap
@@ -353,8 +354,8 @@ class RouteTable:
 
 def dedup_ms_of(directory: Directory, source: str) -> int:
     """Returns for how long a route's source knows a dedup id: its own window, or else the longest
-    one of its targets. Copies are not checked again, so a shorter one would let through what a
-    target's policy says to drop."""
+    one that its targets have for events. Copies are not checked again, so a shorter one would let
+    through what a target's policy says to drop."""
     longest = 0
     seen = {source}
     to_visit = [source]
@@ -363,7 +364,8 @@ def dedup_ms_of(directory: Directory, source: str) -> int:
         route = directory.routes.get(name)
         if route is None:
             destination = directory.destinations.get(name)
-            longest = max(longest, (destination.policy if destination else Policy()).dedup_ms)
+            policy = destination.policy if destination else Policy()
+            longest = max(longest, event_window_ms(policy.dedup_ms))
         elif route.dedup_ms:
             longest = max(longest, route.dedup_ms)
         else:

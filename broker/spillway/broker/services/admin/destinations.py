@@ -30,7 +30,7 @@ from spillway.broker.services.admin.convert.destination import (
 )
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.http_target import warnings
-from spillway.broker.services.admin.convert.node_defaults import NO_DEFAULTS, NodeDefaults
+from spillway.broker.services.admin.convert.node_defaults import with_defaults
 from spillway.broker.services.admin.convert.protections import destination_removals
 from spillway.broker.services.admin.convert.removals import check_removals
 from spillway.broker.services.admin.convert.sealing import Sealer
@@ -78,7 +78,6 @@ class DestinationHandlers:
         spare_time: SpareTime,
         setting_warnings: SettingWarnings,
         now_ms: Callable[[], int],
-        defaults: NodeDefaults = NO_DEFAULTS,
     ) -> None:
         """`report` adds all counts of some destinations to a response; see `destination_list`.
         `has_tenants` returns whether any tenant of a destination has settings."""
@@ -93,7 +92,6 @@ class DestinationHandlers:
         self._spare_time = spare_time
         self._setting_warnings = setting_warnings
         self._now_ms = now_ms
-        self._defaults = defaults
 
     async def CreateDestination(
         self, request: pb.CreateDestinationRequest, context: Any
@@ -182,7 +180,8 @@ class DestinationHandlers:
     def _parse(self, given: pb.Destination) -> d.Destination:
         """Returns the destination that a request asks for. Raises RequestError, or Unavailable
         during an upgrade."""
-        wanted = parse_destination(self._defaults.applied(given), self._payload_bytes_max)
+        filled = with_defaults(given, self._meta.get(given.name), self._meta.feature)
+        wanted = parse_destination(filled, self._payload_bytes_max)
         # `MetaRuntime.put` checks this, too. But the request may go to an older leader, which would
         # silently drop the fields that it does not know.
         self._meta.check_level(wanted)

@@ -18,7 +18,7 @@ from spillway.broker.runtime.validation.mapping_checks import MappingChecks
 from spillway.broker.services.admin.convert.destination import check_replacement, parse_destination
 from spillway.broker.services.admin.convert.field_rules import has_rules
 from spillway.broker.services.admin.convert.http_target import http_proto, warnings
-from spillway.broker.services.admin.convert.node_defaults import NO_DEFAULTS, NodeDefaults
+from spillway.broker.services.admin.convert.node_defaults import with_defaults
 from spillway.broker.services.admin.convert.protections import destination_removals
 from spillway.broker.services.admin.convert.removals import check_removals
 from spillway.broker.services.admin.convert.sealing import Sealer, builds_on_stored
@@ -55,7 +55,6 @@ class DryRun:
         setting_warnings: SettingWarnings,
         routes: RouteHandlers,
         now_ms: Callable[[], int],
-        defaults: NodeDefaults = NO_DEFAULTS,
     ) -> None:
         self._meta_leader = meta_leader
         self._sealer = sealer
@@ -64,7 +63,6 @@ class DryRun:
         self._setting_warnings = setting_warnings
         self._routes = routes
         self._now_ms = now_ms
-        self._defaults = defaults
 
     async def ValidateDefinitions(
         self, request: pb.ValidateDefinitionsRequest, context: Any
@@ -146,13 +144,13 @@ class DryRun:
     async def _try_destination(
         self, copy: d.Directory, given: pb.Destination, remove: Sequence[str]
     ) -> pb.DefinitionVerdict:
-        filled = self._defaults.applied(given)
+        before = copy.destinations.get(given.name)
+        filled = with_defaults(given, before, self._meta_leader.meta.feature)
         wanted = parse_destination(filled, self._payload_bytes_max)
         # The copy of the directory makes none of the following checks. They repeat those of
         # `destinations`, or the dry run would accept what the real call refuses.
         self._meta_leader.meta.check_level(wanted)
         await self._mappings.check_destination(given.http)
-        before = copy.destinations.get(wanted.name)
         check_replacement(before, wanted)
         removals = destination_removals(before, wanted, self._now_ms() / 1000)
         check_removals("destination", removals, remove)
@@ -162,7 +160,7 @@ class DryRun:
             wanted,
             0,
         )
-        # The caller cannot compute sealed secrets, this node's defaults and the like, so it gets
+        # The caller cannot compute sealed secrets, kept defaults and the like, so it gets
         # them as they would be stored.
         http = (
             http_proto(stored.http, secrets=True)

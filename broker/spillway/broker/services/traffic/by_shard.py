@@ -48,6 +48,7 @@ from spillway.broker.services.traffic.record_checks import (
 )
 from spillway.broker.services.traffic.rules import PLAIN, UNKNOWN, RecordRule, RecordRules
 from spillway.broker.services.traffic.storage_quota_check import Charges, QuotaRefusal
+from spillway.contract.dedup import event_window_ms
 from spillway.contract.event_names import name_of_message
 from spillway.contract.hashing import shard_of
 from spillway.contract.limits import (
@@ -306,7 +307,10 @@ class Sorter:
             if rule is not PLAIN
             else self._context.policy(encode_destination(record.destination))
         )
-        return option_of(record, i, self._now_ms, policy)
+        # The rule of a route has its window for events already.
+        is_direct_event = record.is_event and rule.route_table is None
+        dedup_ms = event_window_ms(policy.dedup_ms) if is_direct_event else policy.dedup_ms
+        return option_of(record, i, self._now_ms, dedup_ms, policy.ttl_ms)
 
     def _is_bulk(self, i: int, lane: int) -> bool:
         if lane not in (LANE_LIVE, LANE_BULK):

@@ -12,7 +12,6 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.entry import Option
-from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue_names import encode_queue
 from spillway.broker.errors import RequestError
 from spillway.broker.services.rpc.fields import check_destination, check_name, duration_ms
@@ -108,9 +107,10 @@ def _parses_in_a_lease(body: bytes) -> bool:
     return True
 
 
-def option_of(record: ProduceRecordView, i: int, now: int, policy: Policy) -> Option:
+def option_of(record: ProduceRecordView, i: int, now: int, dedup_ms: int, ttl_ms: int) -> Option:
     """Returns a record's delivery time, its expiry, the digest of its dedup id, and until when that
-    is remembered. Each is 0 or empty if the record has none. Raises RequestError."""
+    is remembered. Each is 0 or empty if the record has none. `ttl_ms` is that of its destination,
+    or 0. Raises RequestError."""
     deliver_ms = expire_ms = remember_ms = 0
     digest = b""
     if record.HasField("delay"):
@@ -132,7 +132,7 @@ def option_of(record: ProduceRecordView, i: int, now: int, policy: Policy) -> Op
         expire_ms = now + duration_ms(f"records[{i}].ttl", record.ttl, 1, TTL_MS_MAX)
     for whose, end_ms in (
         ("its", expire_ms),
-        ("the destination's", policy.ttl_ms and now + policy.ttl_ms),
+        ("the destination's", ttl_ms and now + ttl_ms),
     ):
         if 0 < end_ms <= deliver_ms:
             raise RequestError(
@@ -142,13 +142,18 @@ def option_of(record: ProduceRecordView, i: int, now: int, policy: Policy) -> Op
             )
     if record.dedup_id:
         check_name(f"records[{i}].dedup_id", record.dedup_id)
-        # The queue is part of the digest, so the same id in another queue is no duplicate.
         queue = encode_queue(record.destination, record.tenant, record.key)
-        name = queue + _DIGEST_SEPARATOR + record.dedup_id.encode()
-        digest = hashlib.blake2b(name, digest_size=DIGEST_BYTES).digest()
+        digest = dedup_digest(queue, record.dedup_id)
         # The shard recognises the id only until then, and stores a later repetition again.
-        remember_ms = now + policy.dedup_ms
+        remember_ms = now + dedup_ms
     return Option(deliver_ms, expire_ms, digest, remember_ms)
+
+
+def dedup_digest(queue: bytes, dedup_id: str) -> bytes:
+    """Returns what a shard stores of a dedup id. The queue is part of it, so the same id in another
+    queue is no duplicate."""
+    name = queue + _DIGEST_SEPARATOR + dedup_id.encode()
+    return hashlib.blake2b(name, digest_size=DIGEST_BYTES).digest()
 
 
 def passed_option(record: ProduceRecordView, i: int) -> Option:

@@ -161,7 +161,7 @@ def _of_cluster(status: ClusterStatus) -> _Found:
 
 def _of_destinations(destinations: Iterable[Destination]) -> _Found:
     from spillway.client import NackPolicy
-    from spillway.client.files.policy_defaults import DEFAULT_HTTP
+    from spillway.contract.limits import CONCURRENCY
 
     for destination in destinations:
         policy, name = destination.policy, destination.name
@@ -194,14 +194,14 @@ def _of_destinations(destinations: Iterable[Destination]) -> _Found:
         has_stated_limit = policy.limit is not None and policy.limit.leases_max is not None
         if (
             destination.http is not None
-            and destination.http.concurrency_max == DEFAULT_HTTP.concurrency_max
+            and destination.http.concurrency_max == CONCURRENCY
             and not has_stated_limit
         ):
             yield (
                 "concurrency",
                 name,
                 (
-                    f"{DEFAULT_HTTP.concurrency_max} requests at a time may never drain a "
+                    f"{CONCURRENCY} requests at a time may never drain a "
                     "backlog; set "
                     'http.concurrency_max = "auto"'
                 ),
@@ -220,8 +220,11 @@ def _of_durations(destinations: Iterable[Destination]) -> _Found:
 
 
 def _of_routes(routes: Iterable[Route], destinations: Iterable[Destination]) -> _Found:
+    from spillway.contract.dedup import event_window
+
     windows = {
-        destination.name: destination.policy.dedup_window or 0.0 for destination in destinations
+        destination.name: event_window(destination.policy.dedup_window)
+        for destination in destinations
     }
     for route in routes:
         # A route without a window has the longest of its targets. A target that is not among those

@@ -128,8 +128,6 @@ peer_listen = "{plan.peer_listen}"
 data_dir = "{plan.data}"
 processes = "auto"
 auto_create = false  # A typo is an error, not a new destination.
-default_dedup_window_seconds = 86400  # Apps may resend an event for up to a day.
-auto_concurrency = true  # A fixed limit may be too low to ever clear a backlog.
 disk_free_bytes_min = 1073741824
 connection_streams_max = 5000  # One client cannot take more than half of the streams.
 

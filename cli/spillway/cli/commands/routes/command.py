@@ -107,7 +107,7 @@ async def create(
             metavar="DURATION",
             help=(
                 "Drop records that repeat a dedup id within this time. Defaults to the longest "
-                "window among the targets."
+                "window among the targets, where one that sets none counts as 24h."
             ),
         ),
     ] = None,

@@ -42,10 +42,10 @@ def test_it_is_stored_and_reaches_the_dispatcher() -> None:
 
 
 def test_files_and_exports_have_it() -> None:
-    """A policy file and an export spell it the same way."""
+    """A policy file may spell it, and an export leaves it out as the default."""
     assert _http("http", tomllib.loads('url = "https://h/"\nconcurrency_max = "auto"')) == AUTO.http
     [table] = as_tables([destination_from_pb(stored(destination_to_pb(AUTO)))], [])["destination"]
-    assert table["http"] == {"url": "https://h/", "concurrency_max": "auto"}
+    assert table["http"] == {"url": "https://h/"}
 
 
 def test_json_and_the_audit_log_have_it() -> None:

@@ -70,7 +70,7 @@ class Flow:
     async def offer(self, name="d", url=API, oauth2=None, **more):
         http = {
             "url": url,
-            "oauth2": (oauth2 or self.server.client()) | more,
+            "oauth2": {"own_redirect_uri": False} | (oauth2 or self.server.client()) | more,
             "allow_private_addresses": True,
         }
         await self.world.admin(

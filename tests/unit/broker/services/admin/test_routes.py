@@ -378,12 +378,13 @@ async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("own", "inner", "seconds"),
-    [(None, None, 3600), (None, 90, 600), (None, 7200, 7200), (5, 7200, 5)],
+    [(None, None, 3600), (None, 90, 300), (None, 7200, 7200), (600, 7200, 600)],
 )
 async def test_a_source_has_its_own_dedup_window_or_the_longest_of_its_targets(
     world: World, own, inner, seconds
 ) -> None:
     world.node.meta.directory.level = features.ROUTES
+    world.know("a", policy=Policy(dedup_ms=300_000))
     world.know("b", policy=Policy(dedup_ms=3_600_000))
     for made, window in ((route("inner", "b"), inner), (route("s", "a", "inner"), own)):
         if window:

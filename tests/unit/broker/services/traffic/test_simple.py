@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from spillway.broker.config import Peer
+from spillway.broker.core.policy import Policy
 from spillway.broker.runtime.requests.calls import Call
 from spillway.broker.services.auth.quotas import Quotas, enter_quota, share_of
 from spillway.broker.services.rpc.principal import Limits, Principal, enter
@@ -20,6 +21,7 @@ from spillway.client.net import frames
 from spillway.cluster.machine import Role
 from spillway.v1 import message_pb2 as codes
 from spillway.v1 import simple_service_pb2 as pb
+from spillway.v1.admin_service_pb2 import CreateRouteRequest
 
 from tests.golden import golden
 from tests.unit.broker.demand_stream import turns
@@ -72,6 +74,31 @@ async def test_a_call_that_cannot_get_its_rate_before_its_deadline_is_refused_un
         await call("Send", records=[record(b"refused")])
     received = await receive(call, messages_max=10, run_messages_max=10)
     assert [one.message.payload for one in received] == [b"taken"] * 2
+
+
+@pytest.mark.parametrize(
+    ("name", "is_event", "window", "seconds"),
+    [
+        ("d", False, 600, 600),
+        ("d", True, 600, 86_400),
+        ("d", True, 60, 60),
+        ("route", False, 600, 86_400),
+        ("short-route", True, 600, 600),
+    ],
+)
+async def test_events_are_deduplicated_for_a_day_unless_a_window_was_chosen(
+    leader, call, name, is_event, window, seconds
+):
+    leader.know("d", policy=Policy(dedup_ms=window * 1000))
+    for source, own in (("route", None), ("short-route", {"seconds": 600})):
+        route = {"source": source, "targets": [{"destination": "d"}], "dedup_window": own}
+        await leader.admin("CreateRoute", CreateRouteRequest(route=route))
+    order = record(b"order", destination=name, dedup_id="order-1", is_event=is_event)
+    duplicates = []
+    for ms in (0, seconds * 1000 - 1000, 2000):
+        leader.tick(ms)
+        duplicates.append((await call("Send", records=[order])).receipts[0].duplicate)
+    assert duplicates == [False, True, False]
 
 
 async def test_records_behind_a_refused_one_are_stored_in_order_by_the_same_producer(leader, call):

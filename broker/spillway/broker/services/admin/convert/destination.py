@@ -162,6 +162,9 @@ def destination_proto(stored: d.Destination, secrets: bool = True) -> pb.Destina
     _write("DeliveryPolicy", stored.policy, message.policy)
     if stored.http is not None:
         message.http.CopyFrom(http_proto(stored.http, secrets))
+        # False is stored as unset, but a copy that leaves the field out would get true.
+        if (oauth := message.http.oauth2).authorization_url and not oauth.own_redirect_uri:
+            oauth.own_redirect_uri = False
     return message
 
 

@@ -177,8 +177,11 @@ def checked(path: str, message: M) -> M:
                 ),
             )
             found[field.name] = {"seconds": ms // 1000, "nanos": ms % 1000 * 1_000_000}
-        elif value := found.get(field.name, field.default):
+        # Where a field has a `kept` value, `node_defaults` has filled in the default if it is due.
+        elif value := found.get(field.name, field.default if field.kept is None else field.kept):
             found[field.name] = _checked_value(f"{path}.{field.name}", field, value)
+        elif value is False:  # it is stored as unset
+            found.pop(field.name, None)
     return type(message)(**found)
 
 
