@@ -17,6 +17,7 @@ from bench.workloads import (
     bridge,
     changes,
     cleaning,
+    dedup,
     delivery_log,
     dispatch,
     failover,
@@ -85,6 +86,7 @@ WORKLOADS = {
             for n in p.size((100_000, 1_000_000), (20_000, 100_000))
         ]
     ),
+    "dedup": Workload(dedup.measure, limits=False),
     "pick": Workload(pick.each_size),
     "tracing": Workload(tracing.measure),
     "processes": Workload(
