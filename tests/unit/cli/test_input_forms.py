@@ -39,7 +39,7 @@ from spillway.client.admin.convert import destination_to_pb, route_to_pb, tenant
 from spillway.client.files.plain_values import plain
 from spillway.client.files.policy_export import tenant_table
 from spillway.client.files.policy_file import load_destinations, load_routes, parse_size
-from spillway.client.model import BulkRecord
+from spillway.client.model import BulkRecord, EventRecord
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1 import message_pb2, queue_service_pb2
 
@@ -100,8 +100,8 @@ def test_times_and_durations_that_say_what_they_are() -> None:
         == moment_or_ago("20300131T080000Z")
         == datetime(2030, 1, 31, 8, tzinfo=UTC)
     )
-    assert moment_or_ago("2h") < moment_or_ago("1h") and seconds("31536000") == 365 * 86400
-    assert moment_or_ago("61m") < moment_or_ago("3600") < moment_or_ago("59m")
+    assert moment_or_ago("2h") < moment_or_ago("1h") and seconds("31536000s") == 365 * 86400
+    assert moment_or_ago("61m") < moment_or_ago("3600s") < moment_or_ago("59m")
     for text in ("2030", "203001", "20300131080000", "@1896076800000"):
         with pytest.raises(typer.BadParameter):
             moment_or_ago(text)
@@ -346,6 +346,8 @@ def test_protobufs_own_json(file: Path, options: dict[str, bool]) -> None:
             "d", b"\xfb\xff", "t", "", {}, "i", None, datetime.fromtimestamp(60, UTC), 0.5, "1"
         )
         assert type(found) is BulkRecord
+    (found,) = records(file, written(queue_service_pb2.ProduceRecord(is_event=True, message={})))
+    assert type(found) is EventRecord
 
     destination = Destination(
         "d",

@@ -26,7 +26,7 @@ from spillway.cli.options.shared import moment, seconds
 from spillway.cli.output.printing import remark
 from spillway.client.errors import InvalidArgument
 from spillway.client.lanes import record_type
-from spillway.client.model import Record
+from spillway.client.model import BulkRecord, EventRecord, Record
 
 RECORD_FIELDS = {
     "payload",
@@ -40,6 +40,7 @@ RECORD_FIELDS = {
     "ttl",
     "dedup_id",
     "lane",
+    "is_event",
 }
 # Printed by `consume`; ignored.
 FIELDS_OF_CONSUME = {
@@ -55,6 +56,7 @@ _READ_BYTES = 1 << 20
 _PROTOBUF_NAMES = {
     "dedupId": "dedup_id",
     "deliverAt": "deliver_at",
+    "isEvent": "is_event",
     "producerSequence": "producer_sequence",
     "enqueueTime": "enqueue_time",
     "payloadBase64": "payload_base64",
@@ -201,6 +203,7 @@ def record(template: Record, warn: Callable[[], None], number: int, value: Value
         if "lane" in found:
             # Each lane has its own subclass of Record.
             template = record_type(found["lane"])(*template)
+        template = _as_event(template) if _switch("is_event", found) else template
         changes["payload"] = _payload(found)
         if not found.keys() & {"payload", "payload_base64", "headers"}:
             warn()
@@ -209,6 +212,23 @@ def record(template: Record, warn: Callable[[], None], number: int, value: Value
     except (ValueError, TypeError, RecursionError, InvalidArgument) as error:
         raise InvalidArgument(where, str(error)) from None
     return template._replace(**changes)
+
+
+def _switch(name: str, found: Mapping[str, Any]) -> bool:
+    """Returns a field that is false by default. Raises ValueError."""
+    if not isinstance(value := found.get(name, False), bool):
+        raise ValueError(f"{name} must be true or false")
+    return value
+
+
+def _as_event(template: Record) -> Record:
+    """Raises ValueError for a record in the bulk lane, as the client has no type for both."""
+    if isinstance(template, BulkRecord):
+        raise ValueError(
+            "is_event cannot be combined with the bulk lane; leave it out, and produce to a route "
+            "or give the destination a dedup_window"
+        )
+    return EventRecord(*template)
 
 
 def _in_own_form(given: dict[str, Any], destination: str) -> dict[str, Any]:

@@ -60,10 +60,12 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     deliver_at: _Option = None
     ttl: _Option = None
     lane: _Option = None
+    is_event: bool | None = None
     # Protobuf's JSON also has a name in camel case for each field. `producer_sequence` is accepted
     # and ignored, because nodes number the records themselves.
     dedupId: str | None = None
     deliverAt: _Option = None
+    isEvent: bool | None = None
     producer_sequence: _Option = None
     producerSequence: _Option = None
 
@@ -105,6 +107,7 @@ def of_decoded(body_request: JsonRequest, headers: Mapping[str, str]) -> SendReq
             tenant=json_record.tenant,
             key=json_record.key,
             dedup_id=json_record.dedup_id or (idempotency_id and f"{idempotency_id}-{i}"),
+            is_event=json_record.is_event or json_record.isEvent,
         )
         event, message = json_record.message, record.message
         payload = _payload(event.payload, i) if event.payload else None
