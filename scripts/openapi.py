@@ -51,6 +51,7 @@ NEEDED = {
     "SearchMessagesRequest": "message_id",
     "SearchUserRequest": "key",
     "Signature": "header",
+    "CreateEndpointRequest": "source destination",
     "BeginLoginRequest": "destination redirect_uri",
     "FinishLoginRequest": "destination redirect_uri ticket state code",
     "CreatePortalLinkRequest": "tenant",

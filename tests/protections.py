@@ -8,3 +8,5 @@ ALL_PROTECTIONS = (
     "segment_all",
     "keep_delivered",
 )
+# The same for a change of a tenant.
+WHOLE_TENANT = ("http", "events", "filter", "disabled", "consent_categories", "subscriptions")

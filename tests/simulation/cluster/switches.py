@@ -127,7 +127,11 @@ class Switcher(Operator):
             await self._call(
                 "PatchTenants",
                 admin.PatchTenantsRequest(
-                    destination=SOURCE, tenants=[tenant], update_mask=[f"subscriptions.{target}"]
+                    destination=SOURCE,
+                    tenants=[tenant],
+                    update_mask=[f"subscriptions.{target}"],
+                    remove=["subscriptions"],
+                    drain=True,
                 ),
             )
             is not None

@@ -15,6 +15,7 @@ from spillway.v1 import history_pb2 as history
 from spillway.v1 import plans_pb2 as plans
 from spillway.v1.queue_service_pb2 import LeasedRun
 
+from tests.protections import WHOLE_TENANT
 from tests.simulation.cluster.clients import Operator
 from tests.simulation.cluster.violation import Violation
 
@@ -167,7 +168,12 @@ class TenantOperator(Operator):
         if (
             await self._call(
                 "UpdateTenants",
-                admin.UpdateTenantsRequest(destination=destination, tenants=[tenant]),
+                admin.UpdateTenantsRequest(
+                    destination=destination,
+                    tenants=[tenant],
+                    remove=WHOLE_TENANT,
+                    delete_waiting=True,
+                ),
             )
             is not None
         ):
@@ -181,6 +187,7 @@ class TenantOperator(Operator):
             destination=self.careful[0],
             update_mask=["filter", "disabled"],
             validate_only=True,
+            delete_waiting=True,
             tenants=[admin.Tenant(name=self.careful[1], filter=wanted, disabled=disabled)],
         )
         if (tried := await self._call("PatchTenants", request)) is not None:
@@ -189,7 +196,7 @@ class TenantOperator(Operator):
                 raise Violation("later events", f"a dry run contradicts itself: {backlog}")
         for key in re.findall(r"k\d", wanted):
             self._unwanted_from.setdefault(key, len(self.world.acks))
-        request.validate_only, request.later_events_only = False, True
+        request.validate_only = request.delete_waiting = False
         if await self._call("PatchTenants", request) is not None:
             self.world.counts["filters changed for later events"] += 1
 
@@ -213,7 +220,8 @@ class TenantOperator(Operator):
 
     async def _delete(self, destination: str, *tenants: str) -> None:
         await self._call(
-            "DeleteTenants", admin.DeleteTenantsRequest(destination=destination, tenants=tenants)
+            "DeleteTenants",
+            admin.DeleteTenantsRequest(destination=destination, tenants=tenants, remove=["http"]),
         )
 
     async def _record(self, destination: str, tenant: str) -> None:

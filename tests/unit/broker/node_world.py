@@ -36,7 +36,7 @@ from spillway.v1.queue_service_pb2 import (
     Settlement,
 )
 
-from tests.protections import ALL_PROTECTIONS
+from tests.protections import ALL_PROTECTIONS, WHOLE_TENANT
 from tests.simulation.plan_child import ask_in_process
 
 
@@ -283,14 +283,19 @@ class World:
         """Replaces the destination "d"."""
         await self.admin(
             "UpdateDestination",
-            UpdateDestinationRequest(destination={"name": "d", **fields}, remove=ALL_PROTECTIONS),
+            UpdateDestinationRequest(
+                destination={"name": "d", "move_credentials": True, **fields},
+                remove=ALL_PROTECTIONS,
+            ),
         )
 
     async def set_tenant(self, name: str = "t", **fields: Any) -> Any:
         """Replaces the settings of a tenant of "d", and returns the change."""
         answer = await self.admin(
             "UpdateTenants",
-            UpdateTenantsRequest(destination="d", tenants=[{"name": name, **fields}]),
+            UpdateTenantsRequest(
+                destination="d", tenants=[{"name": name, **fields}], remove=WHOLE_TENANT
+            ),
         )
         return answer.changes[0]
 

@@ -21,11 +21,11 @@ from spillway.contract.http.fields import (
     AUTHENTICATION,
     CREDENTIALS,
     FIELDS,
-    OPERATOR_URLS,
     PATHS,
     PRIVATE_ADDRESSES,
     RULE_LISTS,
     SECRETS,
+    TRUSTED_URLS,
 )
 from spillway.contract.http.inheritance import at_token_url, effective, owner_name, under_owner
 from spillway.contract.http.rotation import INHERITED
@@ -33,19 +33,19 @@ from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.ports import Clocks
 
 OWN = "https://acme.example/in"
+GRANTED = Endpoint(OWN, inherits_credentials=True)
 BOTH = (CREDENTIALS, PRIVATE_ADDRESSES)
 TOP = {field.name: field for field in FIELDS["HttpTarget"]}
 # (what is withheld, the tenant) -> the values of `inherited_by` whose fields its URL gets
 URLS = {
-    "shared": (BOTH, Endpoint(), {"", ALL_URLS, OPERATOR_URLS, *BOTH}),
-    "operator": ((), Endpoint(OWN), {ALL_URLS, OPERATOR_URLS, *BOTH}),
-    "no credentials": ((CREDENTIALS,), Endpoint(OWN), {ALL_URLS, OPERATOR_URLS, PRIVATE_ADDRESSES}),
-    "no private addresses": (
-        (PRIVATE_ADDRESSES,),
-        Endpoint(OWN),
-        {ALL_URLS, OPERATOR_URLS, CREDENTIALS},
-    ),
-    "neither": (BOTH, Endpoint(OWN), {ALL_URLS, OPERATOR_URLS}),
+    "shared": (BOTH, Endpoint(), {"", ALL_URLS, TRUSTED_URLS, *BOTH}),
+    "granted": ((), GRANTED, {ALL_URLS, TRUSTED_URLS, *BOTH}),
+    "no credentials": ((CREDENTIALS,), GRANTED, {ALL_URLS, TRUSTED_URLS, PRIVATE_ADDRESSES}),
+    "no private addresses": ((PRIVATE_ADDRESSES,), GRANTED, {ALL_URLS, TRUSTED_URLS, CREDENTIALS}),
+    "neither": (BOTH, GRANTED, {ALL_URLS, TRUSTED_URLS}),
+    "same origin": ((), Endpoint("HTTPS://All.example:443/acme"), {ALL_URLS, TRUSTED_URLS, *BOTH}),
+    "other origin": ((), Endpoint(OWN), {ALL_URLS, PRIVATE_ADDRESSES}),
+    "other port": ((), Endpoint("https://all.example:8443"), {ALL_URLS, PRIVATE_ADDRESSES}),
     "customer": ((), Endpoint(OWN, set_by_customer=("url",)), {ALL_URLS}),
 }
 
@@ -68,8 +68,8 @@ def sample(field, text="operator"):
 
 def everything(withheld=(), **fields):
     return HttpTarget(
-        **{name: sample(field) for name, field in TOP.items()}
-        | {"withhold_from_tenants": withheld}
+        **{name: sample(field) for name, field in TOP.items() if name != "credentials_generation"}
+        | {"url": "https://all.example/in", "withhold_from_tenants": withheld}
         | fields
     )
 
@@ -124,7 +124,9 @@ def test_no_secret_goes_to_a_customers_url_and_few_where_credentials_are_withhel
         "http.secrets",
         "http.allow_private_addresses",
     }
-    assert inherited(http, effective(http, Endpoint(OWN)).inheritable) & SECRETS.keys() == {
+    assert inherited(http, effective(http, Endpoint(OWN)).inheritable) & SECRETS.keys() == set()
+    assert inherited(http, effective(http, GRANTED).inheritable) & SECRETS.keys() == {
+        "http.url",
         "http.signing_secrets",
         "http.batch.wrapper",
     }
@@ -162,7 +164,10 @@ def test_each_credential_is_warned_of_unless_it_is_withheld(name):
 
 @pytest.mark.parametrize("name", [name for name, field in TOP.items() if field.tenant])
 def test_a_tenants_field_replaces_the_destinations_and_tables_are_merged(name):
+    """Two different filters are combined; the dispatcher's tests evaluate that."""
     http, value = everything(), sample(TOP[name], "tenant")
+    if name == "mapping":
+        value = replace(value, filter=http.mapping.filter)
     target = effective(http, Endpoint(**{name: value})).target
     assert getattr(target, name) == (
         ("operator", "tenant")
@@ -195,7 +200,12 @@ def test_the_server_of_a_tenants_login_is_a_url_of_the_tenant(name, withheld, by
     http = everything(withheld, url="", mapping=None, **dict.fromkeys(AUTHENTICATION))
     there = at_token_url(
         effective(
-            http, Endpoint(**{name: sample(TOP[name], OWN)}, set_by_customer=(name,) * by_customer)
+            http,
+            Endpoint(
+                **{name: sample(TOP[name], OWN)},
+                set_by_customer=(name,) * by_customer,
+                inherits_credentials=True,
+            ),
         )
     ).target
     assert (there.url, there.tls is not None, there.allow_private_addresses) == (OWN, gets, gets)
@@ -212,10 +222,10 @@ def test_the_server_of_a_tenants_login_is_a_url_of_the_tenant(name, withheld, by
         (Endpoint(OWN, {"Authorization": "1"}, set_by_customer=("headers.authorization",)), True),
     ],
 )
-def test_a_login_is_warned_of_exactly_if_it_is_sent(name, own, gets):
+def test_a_login_is_warned_of_exactly_if_a_grant_would_send_it(name, own, gets):
     http = HttpTarget(**{name: sample(TOP[name])})
     assert (
-        bool(logins_of(effective(http, own).target))
+        bool(logins_of(effective(http, replace(own, inherits_credentials=True)).target))
         == bool(tenant_warnings(*in_protocol(http, own)))
         == gets
     )
@@ -252,7 +262,7 @@ def test_withheld_credentials_cannot_be_reached_indirectly(
     found = effective(http, Endpoint(secrets=SHARED | {"own": "file:own"}, **own))
     assert found.may_use_dispatcher_identity is may_use_identity
     assert found.may_read_inherited_values is may_read_values
-    assert (found.forbidden_references, found.refused_parts) == ([SHARED["a"]] * is_forbidden, [])
+    assert (SHARED["a"] in found.hold_reason, found.refused_parts) == (is_forbidden, [])
 
 
 def test_at_the_operators_url_a_customer_adds_headers_and_values_but_replaces_none():
@@ -348,3 +358,10 @@ def test_an_additional_endpoint_keeps_the_operators_rules_for_its_owner():
     found = under_owner(Endpoint(OWN, drop_fields=("b", "a")), owner)
     assert found == Endpoint(OWN, drop_fields=("a", "b"), hash_key="owner")
     assert under_owner(Endpoint(hash_key="own"), owner).hash_key == "own"
+
+
+def test_a_warehouse_without_a_grant_inherits_what_to_load_but_no_password():
+    values = {"schema": "events", "since": "2030-01-31", "password": "hush"}
+    http = HttpTarget(url_per_tenant=True, warehouse="postgres", values=values)
+    found = effective(http, Endpoint("postgresql://acme.example/db")).target
+    assert found.values == {"schema": "events", "since": "2030-01-31"}

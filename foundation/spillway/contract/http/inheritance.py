@@ -128,7 +128,8 @@ def effective(target: TargetT, endpoint: EndpointT) -> Effective[TargetT, Endpoi
     allowed_groups = _inheritable_groups(target, endpoint)
     inheritable = _only_groups(target, allowed_groups) if has_own_url else target
     are_credentials_denied = is_customer_url or CREDENTIALS in target.withhold_from_tenants
-    if target.warehouse and not are_credentials_denied and CREDENTIALS not in allowed_groups:
+    lacks_grant = has_own_url and not are_credentials_denied and CREDENTIALS not in allowed_groups
+    if target.warehouse and lacks_grant:
         public = plain_values(target.warehouse)
         values = {name: value for name, value in target.values.items() if name in public}
         inheritable = built_like(inheritable, given(inheritable) | {"values": values})

@@ -4,7 +4,6 @@ of that."""
 from types import SimpleNamespace
 
 import pytest
-from spillway.broker.core import features
 from spillway.broker.core.earlier_filters import EARLIER_MAX
 from spillway.broker.core.rows import decode_settings, encode_settings
 from spillway.broker.core.tenant_settings import EarlierFilter, TenantSettings
@@ -50,7 +49,7 @@ def request(dry=False, later=False, **fields):
         tenants=[{"name": "acme", **fields}],
         update_mask=list(fields),
         validate_only=dry,
-        later_events_only=later,
+        delete_waiting=not later,
     )
 
 
@@ -114,14 +113,14 @@ async def test_what_the_filter_of_a_mapping_reads_is_a_risk_too(world):
     )
 
 
-async def test_without_the_field_the_choice_applies_to_the_backlog(world):
+async def test_with_delete_waiting_the_choice_applies_to_the_backlog(world):
     await fill(world, *"ABAB")
     await choose(world, events=["A"])
     assert await delivered(world) == ["A", "A"]
 
 
-@pytest.mark.parametrize("changes", [1, 2, EARLIER_MAX + 3])
-async def test_no_number_of_later_choices_removes_a_waiting_event(world, changes):
+@pytest.mark.parametrize("changes", [1, 2, EARLIER_MAX])
+async def test_later_choices_remove_no_waiting_event(world, changes):
     await fill(world, "Old", "Older")
     for i in range(changes):
         await choose(world, later=True, events=[f"N{i}"])
@@ -132,6 +131,26 @@ async def test_no_number_of_later_choices_removes_a_waiting_event(world, changes
     assert sorted(await delivered(world)) == sorted(
         ["Old", "Older", *(f"N{i}" for i in range(changes))]
     )
+
+
+async def test_after_too_many_choices_an_event_is_neither_deleted_nor_sent_unwanted(world):
+    await choose(world, later=True, events=["Wanted"])
+    await fill(world, "Wanted", "Withheld")
+    for i in range(EARLIER_MAX + 1):
+        world.now += 10
+        await choose(world, later=True, events=[f"N{i}"])
+    assert await delivered(world) == []
+    request = pb.SummarizeDeadLettersRequest(destination="tool")
+    (group,) = (await world.admin("SummarizeDeadLetters", request)).groups
+    assert group.dead_letters == 2 and "changed too often" in group.reason
+
+
+async def test_a_new_filter_of_the_mapping_must_not_delete_waiting_events_unasked(world):
+    http = {"mapping": {"filter": "false"}}
+    await fill(world, "A")
+    with pytest.raises(Refused, match=r"mapping\.filter: .* up to 1 of 1 .*--delete-waiting"):
+        await choose(world, later=True, http=http)
+    assert (await choose(world, http=http)).differences
 
 
 async def test_a_later_change_for_all_counts_and_removes_what_was_kept(world):
@@ -163,14 +182,6 @@ async def test_other_leaders_count_their_messages_and_get_the_time_that_spares_t
     ) == (4, 3, 3)
     await finish(world, spread.PatchTenants(request(later=True, events=["A"]), Context()))
     assert other.admin.calls[-1][1].places[0].backlog_end_ms == world.now + 1
-
-
-async def test_older_nodes_could_not_read_the_row(world, monkeypatch):
-    await fill(world, "B")
-    monkeypatch.setattr(features, "LATER_EVENTS", features.LEVEL_MAX + 1)
-    assert not (await choose(world, dry=True, events=["A"])).backlog.can_be_kept
-    with pytest.raises(Refused, match=r"later_events_only: .* feature level"):
-        await choose(world, later=True, events=["A"])
 
 
 def test_only_a_row_with_earlier_filters_has_version_3():

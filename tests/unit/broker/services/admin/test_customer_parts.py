@@ -35,9 +35,14 @@ BARE = {"secrets": {"key": "file:hush"}}  # for a mapping or a wrapper
 NO_SHARED_URL = {"url": "", "url_per_tenant": True}
 
 
-async def patch(world, *mask, customer=True, **fields):
+async def patch(world, *mask, customer=True, remove=(), move=False, **fields):
     request = pb.PatchTenantsRequest(
-        destination="d", tenants=[{"name": "t", **fields}], update_mask=mask, as_customer=customer
+        destination="d",
+        tenants=[{"name": "t", **fields}],
+        update_mask=mask,
+        as_customer=customer,
+        remove=remove,
+        move_credentials=move,
     )
     return (await world.admin("PatchTenants", request)).changes[0]
 
@@ -275,7 +280,7 @@ async def test_what_is_the_operators_is_refused(leader, destination, operator, m
     await leader.set_tenant(**operator)
     before = await stored(leader)
     with pytest.raises(Refused) as refused:
-        await patch(leader, *mask, **wanted)
+        await patch(leader, *mask, move=True, **wanted)
     assert (
         refused.value.code is grpc.StatusCode.PERMISSION_DENIED
         and refused.value.details.startswith(f"tenants[0].{field}: ")
@@ -313,7 +318,9 @@ async def test_a_customer_runs_its_integration(leader):
     ).warnings
     assert await marks(leader) == ["headers.x-key", "oauth2"]
     assert not (
-        await patch(leader, http={"url": OWN, "headers": {"X-Operator": "mine"}}, disabled=True)
+        await patch(
+            leader, http={"url": OWN, "headers": {"X-Operator": "mine"}}, disabled=True, move=True
+        )
     ).warnings
     unsigned = (await patch(leader, "http.signing_secrets")).warnings[-1]
     assert "signed only with" in golden(unsigned)
@@ -328,6 +335,7 @@ async def test_a_customer_runs_its_integration(leader):
             "signing_secrets": [SECRET],
             "set_by_customer": ["tls"],
         },
+        move=True,
     )
     now = await stored(leader)
     assert now == pb.Tenant(
@@ -344,7 +352,7 @@ async def test_a_customer_runs_its_integration(leader):
             "secrets": {ECHO: "headers.x-operator oauth2 url"},
         },
     )
-    await patch(leader, "http")
+    await patch(leader, "http", remove=["http.url"])
     assert not (await stored(leader)).HasField("http")
 
 
@@ -391,7 +399,7 @@ async def test_marks_outlast_an_operator_who_does_not_know_them(leader):
     )
     assert await marks(leader) == ["headers.a", "oauth2", "url"]
     assert [golden(one).partition(":")[0] for one in change.warnings] == ["http.url"]
-    await patch(leader, customer=False, http={"url": OTHER})
+    await patch(leader, customer=False, http={"url": OTHER}, move=True)
     assert await marks(leader) == ["headers.a", "oauth2"]
 
 
@@ -415,7 +423,7 @@ def test_a_customer_switches_on_what_a_policy_has_disabled():
         new = stored_settings(
             Sealer("", None, AwsRoles(None)),
             item,
-            pb.PatchTenantsRequest(as_customer=True),
+            pb.PatchTenantsRequest(as_customer=True, remove=["disabled"]),
             parse_mask([mask]),
             old,
         )
@@ -455,7 +463,7 @@ async def test_a_further_endpoint_needs_a_url_unless_an_operator_made_it(leader)
         lambda: patch(leader, name="t#2", http=RIVAL),
         lambda: subscribe(leader, **{"d#2": {}}),
         lambda: subscribe(leader, "subscriptions.d#2.disabled"),
-        lambda: patch(leader, "http.url", name="t#3"),
+        lambda: patch(leader, "http.url", name="t#3", remove=["http.url"]),
     ):
         with pytest.raises(Refused, match="needs its own URL"):
             await call()

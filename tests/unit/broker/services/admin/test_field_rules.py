@@ -161,7 +161,9 @@ async def test_a_null_that_cannot_remove_our_header_gets_a_warning(leader, omits
 @pytest.mark.parametrize("customer", [False, True])
 async def test_rules_are_deleted_with_their_tenant_only_on_request(leader, name, customer):
     async def delete(*tenants, **fields):
-        request = pb.DeleteTenantsRequest(destination="d", tenants=tenants, **fields)
+        request = pb.DeleteTenantsRequest(
+            destination="d", tenants=tenants, remove=["http"], **fields
+        )
         return (await leader.admin("DeleteTenants", request)).tenants
 
     await patch(leader, customer=customer, http={name: ["email"]})
@@ -185,6 +187,11 @@ async def test_an_operator_removes_no_rule_by_leaving_its_list_out(leader, name,
     assert not (await get(leader, "t")).set_by_customer
 
     await patch(leader, mask, customer=False, etag=kept.etag)
+    with pytest.raises(Refused, match=rf"rules that hide email \(http\.{name}\)"):
+        await patch(leader, mask, customer=False, http={name: ["ip"]})
+    assert getattr(leased(leader, "t"), name) == ["email"]
+
+    await patch(leader, mask, customer=False, remove=[f"http.{name}"])
     assert not getattr(await get(leader, "t"), name)
     await patch(leader, customer=False, http={name: ["email"]})
     assert not (await patch(leader, customer=False, disabled=True)).warnings
@@ -203,7 +210,7 @@ async def test_a_tenants_rules_outlast_a_time_without_http(leader, name, custome
     await patch(leader, "http")
     await patch(leader, disabled=True)
     assert await get(leader, "t") == before
-    exported = [{"name": "t", "http": before}, {"name": "other"}]
+    exported = [{"name": "t", "http": before, "disabled": True}, {"name": "other"}]
     await leader.admin("UpdateTenants", pb.UpdateTenantsRequest(destination="d", tenants=exported))
 
     await put(leader, None, {"url": URL})

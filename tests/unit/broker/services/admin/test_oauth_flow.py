@@ -76,7 +76,8 @@ class Flow:
         await self.world.admin(
             "UpdateDestination",
             pb.UpdateDestinationRequest(
-                destination={"name": name, "http": http}, allow_missing=True
+                destination={"name": name, "http": http, "move_credentials": True},
+                allow_missing=True,
             ),
         )
 
@@ -238,7 +239,9 @@ async def test_a_customer_can_neither_read_its_grant_nor_send_it_elsewhere(flow)
     assert (await stored(flow.world)).http.oauth2.code_grant == "…"
     for http in ({"url": OWN}, {"oauth2": {"token_url": OWN, "client_id": "mine"}}):
         with pytest.raises(Refused, match="oauth2"):
-            await patch(flow.world, http=http)
+            await patch(flow.world, http=http, move=True)
+    await patch(flow.world, http={"url": OWN})
+    assert not (await stored(flow.world)).http.HasField("oauth2")
 
 
 async def test_an_imported_refresh_token_uses_the_client_and_its_customer_can_replace_it(flow):

@@ -241,7 +241,9 @@ async def test_a_plan_outlasts_the_settings_of_its_tenant(leader):
     await leader.put("d", b"{}")
     await leader.admin(
         "DeleteTenants",
-        DeleteTenantsRequest(destination="d", tenants=["t"], delete_field_rules=True),
+        DeleteTenantsRequest(
+            destination="d", tenants=["t"], delete_field_rules=True, remove=["http"]
+        ),
     )
     [found] = map(endpoint, await leased(leader, dispatcher(leader)))
     assert (found.url, found.drop_fields, found.plan_digest) == ("", [], digest)

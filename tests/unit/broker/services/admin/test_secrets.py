@@ -36,7 +36,8 @@ async def put(world, tenant, http):
         await world.admin(
             "UpdateDestination",
             pb.UpdateDestinationRequest(
-                destination={"name": "d", "http": http}, remove=ALL_PROTECTIONS
+                destination={"name": "d", "http": http, "move_credentials": True},
+                remove=ALL_PROTECTIONS,
             ),
         )
     else:

@@ -133,17 +133,20 @@ async def test_a_url_without_a_key_is_warned_of(leader):
                 "UpdateDestination",
                 pb.UpdateDestinationRequest(
                     destination={"name": "d", "http": {"signature": SIGNATURE, **http}},
-                    remove=ALL_PROTECTIONS,
+                    remove=[*ALL_PROTECTIONS, "credentials"],
                 ),
             )
         ).warnings
 
     assert "lack X-Sig" in golden(*await warnings(url=URL))
     assert not await warnings(url_per_tenant=True)
-    assert "lack X-Sig" in (await leader.set_tenant(http={"url": OWN})).warnings[0]
+    unsigned = await patch(
+        leader, "http.url", "http.signing_secrets", customer=False, http={"url": OWN}
+    )
+    assert "lack X-Sig" in unsigned.warnings[0]
     assert "lack X-Sig" in (await warnings(url=URL, signing_secrets=["whsk_" + "A" * 43 + "="]))[0]
     assert not await warnings(url_per_tenant=True, signing_secrets=[SECRET])
-    assert not (await leader.set_tenant(http={"url": OWN})).warnings
+    assert not (await leader.set_tenant(http={"url": OTHER})).warnings
 
 
 @OWNERS
@@ -179,9 +182,9 @@ async def test_a_new_url_gets_a_secret_that_is_told_once_and_stays(node, mask):
         await node.set_tenant(http={"url": OWN}),
     ):
         assert not again.differences and not again.signing_secrets and await stored(node) == before
-    assert not (await patch(node, *mask, http={"url": OTHER})).signing_secrets and await secrets(
-        node
-    ) == [signing_secret_id(secret)]
+    assert not (
+        await patch(node, *mask, http={"url": OTHER}, move=True)
+    ).signing_secrets and await secrets(node) == [signing_secret_id(secret)]
 
 
 async def test_each_subscription_with_a_new_url_tells_its_own_secret(node):
@@ -207,8 +210,7 @@ async def test_each_subscription_with_a_new_url_tells_its_own_secret(node):
 
 
 async def test_no_secret_is_made_where_none_is_wanted(leader):
-    """That is for a dry run, an operator's URL, an endpoint from before, a given secret or an empty
-    list, and during an upgrade."""
+    """That is for a dry run, a given secret or an empty list, and during an upgrade."""
     await lend(leader, **NO_SHARED_URL)
     dry = await leader.admin(
         "PatchTenants",
@@ -221,19 +223,19 @@ async def test_no_secret_is_made_where_none_is_wanted(leader):
     )
     changes = [
         dry.changes[0],
-        await leader.set_tenant(http={"url": OWN, "set_by_customer": ["url"]}),
-        await patch(leader, http={"url": OTHER}),
-        await patch(leader, "http"),
         await patch(leader, "http.url", "http.signing_secrets", http={"url": OWN}),
     ]
     assert not await secrets(leader)
     changes += [
-        await patch(leader, "http"),
+        await patch(leader, "http", remove=["http"]),
         await patch(leader, http={"url": OWN, "signing_secrets": [SECRET]}),
     ]
     assert await secrets(leader) == [signing_secret_id(SECRET)]
     leader.node.meta.directory.level = features.FIRST_SECRETS - 1
-    changes += [await patch(leader, "http"), await patch(leader, http={"url": OWN})]
+    changes += [
+        await patch(leader, "http", remove=["http"]),
+        await patch(leader, http={"url": OWN}),
+    ]
     assert not await secrets(leader) and not any(one.signing_secrets for one in changes)
 
 
@@ -253,12 +255,13 @@ async def test_the_secret_does_not_follow_a_tenant_to_the_shared_url(node, custo
     await lend(node, signing_secrets=[SECRET])
     await patch(node, http={"url": OWN})
     await rotate(node, "t")
-    await patch(node, "http.url", customer=customer)
+    await patch(node, "http.url", customer=customer, remove=["http.url"])
     assert not (await stored(node)).http.ByteSize()
 
 
-async def test_an_operator_who_has_read_the_secret_can_leave_it_out(node):
-    """Terraform does that for `signing_secrets = []`."""
+async def test_a_replacement_removes_the_secret_only_by_name(node):
     etag = (await patch(node, http={"url": OWN})).etag
     await patch(node, "*", customer=False, http={"url": OWN}, etag=etag)
+    assert await secrets(node)
+    await patch(node, "*", customer=False, http={"url": OWN}, remove=["http.signing_secrets"])
     assert not await secrets(node)

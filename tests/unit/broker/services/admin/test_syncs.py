@@ -27,7 +27,7 @@ from spillway.v1.queue_service_pb2 import (
 )
 from spillway.v1.warnings_pb2 import ListSettingWarningsRequest
 
-from tests.protections import ALL_PROTECTIONS
+from tests.protections import ALL_PROTECTIONS, WHOLE_TENANT
 from tests.unit.broker.node_world import Refused
 from tests.unit.broker.services.admin.test_drop_counts import dropped, event, policy, route, send
 from tests.unit.broker.services.admin.test_get_usage import used
@@ -58,7 +58,7 @@ async def change_warehouse(hub, **http):
 async def change_tenant(hub, since="", **fields):
     http = {"url": "dir://t", "values": {"since": since} if since else {}}
     request = pb.UpdateTenantsRequest(
-        destination="w", tenants=[{"name": "t", "http": http, **fields}]
+        destination="w", tenants=[{"name": "t", "http": http, **fields}], remove=WHOLE_TENANT
     )
     return (await hub.ask("UpdateTenants", request)).changes[0]
 

@@ -13,6 +13,7 @@ from spillway.broker.serving import admin_service
 from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 
+from tests.protections import WHOLE_TENANT
 from tests.unit.broker.node_world import Context, Refused
 from tests.unit.broker.several_nodes import finish
 
@@ -30,7 +31,7 @@ FULL = {"http": HTTP, "policy": POLICY, "disabled": True, "filter": "key == 'k'"
 
 async def patch(world, *mask, name="t", **fields):
     request = pb.PatchTenantsRequest(
-        destination="d", tenants=[{"name": name, **fields}], update_mask=mask
+        destination="d", tenants=[{"name": name, **fields}], update_mask=mask, remove=WHOLE_TENANT
     )
     return (await world.admin("PatchTenants", request)).changes[0]
 
@@ -46,8 +47,8 @@ async def stored(world, name="t"):
     [
         (
             (),
-            {"http": {"url": "https://new.example/"}},
-            {"http": {**HTTP, "url": "https://new.example/"}},
+            {"http": {"url": "https://own.example/new"}},
+            {"http": {**HTTP, "url": "https://own.example/new"}},
         ),
         ((), {"http": {}, "policy": {}}, {}),
         (
@@ -129,7 +130,9 @@ async def test_a_stale_etag_changes_no_tenant_of_the_call(leader):
 
     # Released programs send back what they have read.
     await leader.set_tenant("t7", etag=etags[7], disabled=True)
-    await leader.admin("DeleteTenants", pb.DeleteTenantsRequest(destination="d", tenants=["t0"]))
+    await leader.admin(
+        "DeleteTenants", pb.DeleteTenantsRequest(destination="d", tenants=["t0"], remove=["http"])
+    )
     with pytest.raises(Refused, match="is not current"):
         await patch(leader, name="t0", etag=etags[0], disabled=True)
 

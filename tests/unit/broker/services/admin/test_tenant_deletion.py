@@ -1,5 +1,7 @@
 """Tests what the deletion of a tenant's settings says and does about its backlog."""
 
+from contextlib import nullcontext
+
 import pytest
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
@@ -24,8 +26,8 @@ async def prepare(world, http, own, waiting=("t", "t", "other")):
     await finish(world, world.ingest(*records).done)
 
 
-async def delete(world, **fields):
-    request = pb.DeleteTenantsRequest(destination="d", tenants=["t", "idle"], **fields)
+async def delete(world, tenants=("t", "idle"), remove=("http",), **fields):
+    request = pb.DeleteTenantsRequest(destination="d", tenants=tenants, remove=remove, **fields)
     return await world.admin("DeleteTenants", request)
 
 
@@ -54,6 +56,24 @@ async def test_a_deletion_and_its_dry_run_warn_of_an_exposed_backlog(leader, htt
             [("t", 2, True)] if effect else []
         )
     assert await waiting(leader) == 3 and not (await delete(leader)).tenants
+
+
+@pytest.mark.parametrize(
+    ("own", "purge", "is_refused"),
+    [
+        ({"http": OWN}, True, True),
+        ({"http": {"headers": {"x-key": "own"}}}, True, True),
+        ({"events": ["Paid"]}, False, True),
+        ({"events": ["Paid"]}, True, False),
+        ({"policy": {"weight": 2}}, False, False),
+    ],
+)
+async def test_a_deletion_lets_no_message_fall_back_unasked(leader, own, purge, is_refused):
+    """A purge protects the waiting messages, but not the later ones."""
+    await prepare(leader, SHARED | {"headers": {"X-Key": "shared"}}, own)
+    with pytest.raises(Refused, match="--remove http") if is_refused else nullcontext():
+        await delete(leader, ["t"], remove=(), purge=purge)
+    assert (await delete(leader, ["t"], validate_only=True)).tenants == is_refused
 
 
 async def test_a_deletion_purges_only_its_tenants_and_only_if_it_is_accepted(leader):

@@ -76,7 +76,10 @@ async def test_many_tenants_leave_the_meta_group_alone(leader):
     with pytest.raises(Refused, match="tenant delete --all"):
         await leader.admin("DeleteDestination", pb.DeleteDestinationRequest(name="d"))
     assert (
-        await leader.admin("DeleteTenants", pb.DeleteTenantsRequest(destination="d", tenants=names))
+        await leader.admin(
+            "DeleteTenants",
+            pb.DeleteTenantsRequest(destination="d", tenants=names, remove=["http"]),
+        )
     ).tenants == 1000
     await leader.admin("DeleteDestination", pb.DeleteDestinationRequest(name="d"))
 
@@ -285,22 +288,12 @@ async def updated(world, **http):
     )
 
 
-async def test_a_tenants_url_that_gets_what_is_the_destinations_is_warned_of_in_either_order(
-    leader,
-):
+async def test_a_tenants_url_that_lacks_the_destinations_credentials_is_warned_of(leader):
     assert not await updated(leader, **LENDING)
-    assert not (await leader.set_tenant(http={"headers": {"X-Own": "1"}})).warnings
-    for credentials, private in (
-        (await leader.set_tenant(http=OWN)).warnings,
-        await updated(leader, **LENDING),
-    ):
-        assert (
-            "credentials (header X-Key, OAuth token)" in credentials
-            and "private addresses" in private
-            and "hush" not in credentials
-        )
+    (warning,) = (await leader.set_tenant(http=OWN)).warnings
+    assert "(header X-Key, OAuth token) are not sent" in warning and "hush" not in warning
     own_login = {**OWN, "headers": {"x-key": "1", "Authorization": "2"}}
-    assert len((await leader.set_tenant(http=own_login)).warnings) == 1
+    assert not (await leader.set_tenant(http=own_login)).warnings
 
     assert not await updated(
         leader, **LENDING, withhold_from_tenants=["private_addresses", "credentials"]
@@ -327,11 +320,6 @@ async def test_withholding_waits_for_older_nodes(leader, monkeypatch):
                 ]
             ),
         )
-
-
-async def test_an_update_that_removes_signing_secrets_says_so(leader):
-    await leader.set_tenant(http={**OWN, "signing_secrets": [SECRET]})
-    assert "requests are not signed" in (await leader.set_tenant(http=OWN)).warnings[0]
 
 
 async def test_a_key_in_the_text_of_a_certificate_is_taken_and_not_listed(leader):

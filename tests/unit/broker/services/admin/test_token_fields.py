@@ -96,7 +96,7 @@ def test_a_customer_cannot_replace_a_header_of_the_operator_by_way_of_a_token(le
     assert conflicting_parts(Endpoint(**own), HttpTarget(url=URL, **lent)) == refused
 
 
-def test_a_tenants_url_that_gets_the_token_is_warned_of():
-    http = HttpTarget(url=URL, oauth2=SHOP)
-    assert "OAuth token" in tenant_warnings(http, Endpoint(url=URL))[0]
-    assert not tenant_warnings(http, Endpoint(url=URL, headers={"x-shop": "own"}))
+def test_a_tenants_url_that_lacks_the_token_is_warned_of():
+    http, own = HttpTarget(url=URL, oauth2=SHOP), "https://own.example/"
+    assert "OAuth token" in tenant_warnings(http, Endpoint(url=own))[0]
+    assert not tenant_warnings(http, Endpoint(url=own, headers={"x-shop": "own"}))

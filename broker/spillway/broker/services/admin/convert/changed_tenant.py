@@ -367,11 +367,14 @@ def _settle_endpoint(
     removals += omitted_settings(before, tenant, paths, customer=request.as_customer)
     if not is_other:
         removals += omitted_secret(old, new, paths)
-    check_removals(field, removals, request.remove)
+    # A fallback and an omission may have the same path. The first says more.
+    first = {removal.path: removal for removal in reversed(removals)}
+    check_removals(field, reversed(first.values()), request.remove)
 
-    # A warehouse gets no requests, so it needs no signing secret.
+    # A warehouse gets no requests, and a receiver that has moved expects the same signature.
     may_sign = item.spare_secret and not target.warehouse and "signing_secrets" not in named
-    if may_sign and needs_first_secret(target, old, new):
+    has_moved = request.move_credentials and old.url and URL not in new.set_by_customer
+    if may_sign and not has_moved and needs_first_secret(target, old, new):
         new.signing_secrets.append(item.spare_secret)
 
 

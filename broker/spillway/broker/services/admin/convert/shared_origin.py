@@ -63,7 +63,7 @@ def replacement(
         listed = ", ".join([*carried, *["any credentials of tenants"] * has_tenants])
         raise RequestError(
             _FIELD,
-            f"changes {change}, which would get {listed}. If the same receiver has moved, set "
+            f"changes {change}. Say what becomes of {listed}. If the same receiver has moved, set "
             f"move_credentials (--move-credentials). Otherwise add {LEAVE!r} to `remove` (--remove "
             f"{LEAVE}): they are then not sent, and tenants with their own wait until they enter "
             "them again",
@@ -85,8 +85,7 @@ def _origin_change(old: HttpTarget, new: HttpTarget) -> str:
     """Describes the change of an origin, or returns "" if there is none."""
     before, after = origin_of(old.url), origin_of(new.url)
     if before != after:
-        own = "a URL for each tenant"
-        return f"the URL from {before or own} to {after or own}"
+        return f"the shared URL from {before or 'none'} to {after or 'none'}"
     before, after = token_origin(old), token_origin(new)
     return f"the token URL from {before} to {after}" if before and after and before != after else ""
 
