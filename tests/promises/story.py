@@ -160,7 +160,13 @@ def _erase(stage, tenants):
         (tenants.leaver, events.ERASED_USER),
     ]
     for tenant, user in users:
-        stage.call("Erase", tenant=tenant, keys=[user], suppress=user == events.SUPPRESSED_USER)
+        stage.call(
+            "Erase",
+            tenant=tenant,
+            keys=[user],
+            one_source=True,
+            suppress=user == events.SUPPRESSED_USER,
+        )
     for tenant, user in users:
         stage.wait_erased(tenant, keys=[user])
     stage.call("Erase", tenant=tenants.leaver, whole_tenant=True)

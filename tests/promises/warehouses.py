@@ -108,7 +108,7 @@ class Warehouse(WayOut):
 
         def has_ended():
             user = next(users)
-            self.stage.call("Erase", tenant=tenant, keys=[user])
+            self.stage.call("Erase", tenant=tenant, keys=[user], one_source=True)
             self.stage.wait_erased(tenant, keys=[user])
             syncs = self._syncs_of(tenant)
             later = [one for one in syncs if int(one["start_unix_ms"]) > now.timestamp() * 1000]

@@ -70,7 +70,9 @@ class Hub:
     async def connect(self, events=(), **values):
         endpoint = self.warehouse.endpoint
         endpoint = replace(endpoint, values={**endpoint.values, **values})
-        await self.admin.update_tenants(self.name, [Tenant(self.name, endpoint, events=events)])
+        await self.admin.update_tenants(
+            self.name, [Tenant(self.name, endpoint, events=events)], remove=["events"]
+        )
 
     async def send(self, call, key="ada", tenant=None, route=None, **options):
         async with self.client.producer() as producer:
