@@ -601,7 +601,7 @@ def test_a_customer_connects_a_warehouse_and_follows_its_syncs(page, world):
     page.goto(f"{server.url}/#/customer?tenant=analyst&token={server.token}")
     button(page, "Erase").click()
     dialog.get_by_label("Users").fill("bob")
-    expect(dialog).to_contain_text(re.compile("would remain in the warehouse “postgres”.*denied"))
+    expect(dialog).to_contain_text(re.compile("remain in the warehouse “postgres”.*denied"))
     button(dialog, "Erase").click()
     expect(dialog).to_contain_text(re.compile("may remain in the warehouse.*Erased in the cluster"))
 
