@@ -179,6 +179,7 @@ class Archiving(Program):
     """Runs an archiver. It is also its `Archive`."""
 
     written = 0  # events
+    store = None  # only scrubs use it, and none runs without a copy of the erasures
 
     async def archive(self, destination: str) -> None:
         """Archives for ever."""
