@@ -897,11 +897,12 @@ def test_every_value_is_documented() -> None:
 
 
 def leaves(schema: dict[str, Any], path: str = "") -> Iterator[str]:
-    """Yields the paths of everything that a schema describes, except maps with free names."""
+    """Yields the paths of everything that a schema describes, except maps with free names, and
+    the values that it only tolerates for `--reuse-values`."""
     for name, one in schema["properties"].items():
         if "properties" in one:
             yield from leaves(one, f"{path}{name}.")
-        else:
+        elif not one.get("deprecated"):
             yield path + name
 
 

@@ -153,8 +153,8 @@ MUTANTS = [
         [
             Edit(
                 f"{BROKER}/services/admin/remains.py",
-                "erasure.warehouses.add()",
-                "type(erasure)().warehouses.add()",
+                "erasure.warehouses.append(",
+                "type(erasure)().warehouses.append(",
             )
         ],
     ),

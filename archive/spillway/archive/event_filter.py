@@ -125,9 +125,9 @@ async def own_categories(
 
 async def subscription_filters(
     admin: Admin, routes: Sequence[Route], archived: str, target: str, tenant: str
-) -> list[str]:
+) -> list[str] | None:
     """Returns the filters of a tenant's subscriptions to a target, such as "hooks#2". The list is
-    empty if any subscription takes all events.
+    empty if any subscription takes all events. Returns None if the tenant has no subscription.
 
     `routes` are those that offer the target. If some of them also lead to the `archived`
     destination, only those count.
@@ -147,4 +147,6 @@ async def subscription_filters(
             filters.append(
                 filter_of(subscription.events, subscription.filter, subscription.event_patterns)
             )
+    if not filters:
+        return None
     return filters if all(filters) else []

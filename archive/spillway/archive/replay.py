@@ -151,9 +151,10 @@ class Replay:
         destination = await self._admin.get_destination(self._destination)
         if destination.http is not None and destination.http.warehouse:
             raise InvalidArgument("destination", NO_REPLAY)
+        routes = [route async for route in self._admin.list_routes()]
         offering = [
             route
-            async for route in self._admin.list_routes()
+            for route in routes
             if any(
                 target.destination == self._destination and target.by_subscription
                 for target in route.targets
@@ -169,16 +170,19 @@ class Replay:
         self._has_endpoints = bool(destination.policy.tenant_endpoints_max)
         self._event_filter = EventFilter(
             destination,
-            await self._tenant_filters(destination, offering),
+            await self._tenant_filters(destination, routes, offering),
             self._categories_of,
             await self._operators_rules(destination, is_offered=bool(offering)),
         )
         await self._warn_of_repeats_and_losses(destination)
         await self._load_erasures()
 
-    async def _tenant_filters(self, destination: Destination, offering: list[Route]) -> list[str]:
+    async def _tenant_filters(
+        self, destination: Destination, routes: list[Route], offering: list[Route]
+    ) -> list[str]:
         """Returns the filters of the tenant's subscriptions on the routes that offer the
-        destination. Raises InvalidArgument if the tenant is an endpoint that cannot exist."""
+        destination. Raises InvalidArgument if the tenant is an endpoint that cannot exist, or
+        has to subscribe and has not."""
         if self._tenant is None:
             return []
         owner = self._owner_of(self._tenant)
@@ -192,9 +196,22 @@ class Replay:
             )
         if not self._filtered:
             return []
-        return await subscription_filters(
-            self._admin, offering, self._source, self._destination + suffix, owner
+        name = self._destination + suffix
+        filters = await subscription_filters(self._admin, offering, self._source, name, owner)
+        takes_everybody = any(
+            target.destination == self._destination and not target.by_subscription
+            for route in routes
+            for target in route.targets
         )
+        # The destination would get events that the tenant has not chosen, and would then miss those
+        # between the replay and a later subscription.
+        if filters is None and offering and not takes_everybody:
+            raise InvalidArgument(
+                "tenant",
+                f"{owner!r} is not subscribed to {name!r}; subscribe it first, or add --no-filter "
+                "to send all its events anyway",
+            )
+        return filters or []
 
     async def _warn_of_repeats_and_losses(self, destination: Destination) -> None:
         dedup_seconds = destination.policy.dedup_window or 0

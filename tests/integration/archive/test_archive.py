@@ -394,6 +394,26 @@ async def test_an_erasure_covers_further_endpoints_only_if_the_source_has_them(
     assert (report.events, replay.mark.erased) == (erased, erased)
 
 
+async def test_archivers_scrub_by_themselves_and_the_erasure_waits_for_that(scene, monkeypatch):
+    async def is_listed():
+        [erasure] = await scene.admin.erasures(scene.tenant, "k1")
+        return scene.source in [archive.destination for archive in erasure.archives]
+
+    async def is_scrubbed():
+        return not await is_listed()
+
+    monkeypatch.setattr("spillway.archive.archiver.ERASURES_SECONDS", 0.05)
+    await scene.history(3)
+    monkeypatch.setattr("spillway.archive.scrubber.PAUSE_SECONDS_MIN", 0)
+    async with scene.archiving(), scene.archiving():
+        await scene.admin.erase_users(scene.tenant, "k1")
+        await until(is_listed)
+        monkeypatch.setattr("spillway.archive.scrub.LATE_MS", 0)
+        await until(is_scrubbed)
+    await verify(scene.archive, report := Report())
+    assert (report.objects, report.events) == (1, 2)
+
+
 async def test_further_endpoints_are_scrubbed_once_it_is_known_that_they_are_such(scene):
     await scene.history(3, [scene.tenant + "#2"])
     await erasures.put(
@@ -456,6 +476,10 @@ async def test_a_replay_gives_no_tool_the_events_of_tenants_that_did_not_choose_
     )
     with pytest.raises(InvalidArgument, match="subscribe"):
         await scene.replay()
+    with pytest.raises(InvalidArgument, match="not subscribed"):
+        await scene.replay(tenant=scene.tenant)
+    await scene.replay(tenant=scene.tenant, filtered=False)
+    await scene.admin.subscribe(scene.tenant + "-route", scene.tenant, scene.tool)
     await scene.replay(tenant=scene.tenant)
 
 

@@ -118,6 +118,8 @@ NAMELESS = {
     "meta_MOVING",
     "meta_PLANS_ENABLED",
     "meta_DEMOTION",
+    "meta_ARCHIVE",
+    "meta_ENDED_KEY",
     "LOG_IDS",
     "ENTRY_VERSION",
 }

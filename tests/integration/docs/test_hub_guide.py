@@ -135,7 +135,7 @@ def test_the_guide_has_at_most_ten_commands_and_systemd_accepts_its_units(hub):
     done = subprocess.run(
         ["systemd-analyze", "verify", *units], capture_output=True, text=True, check=False
     )
-    assert len(STEPS) <= 10 and len(units) == 12
+    assert len(STEPS) <= 10 and len(units) == 10
     assert done.returncode == 0 and "spillway" not in done.stdout + done.stderr, done.stderr
 
 

@@ -132,7 +132,7 @@ async def test_subscriptions_count_on_the_routes_that_feed_the_archive_or_else_o
     routes = [route("a", Target("archive")), route("b", Target("crm")), route("c")]
     chosen = [filter_of(*paid.values())]
     assert await subscription_filters(admin, routes, "archive", "crm", "acme") == chosen
-    assert await subscription_filters(admin, routes, "archive", "ads", "acme") == []
+    assert await subscription_filters(admin, routes, "archive", "ads", "acme") is None
     assert await subscription_filters(admin, routes, "other", "crm", "acme") == []
     assert await subscription_filters(admin, routes[::2], "other", "crm", "acme") == chosen
 

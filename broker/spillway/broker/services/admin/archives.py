@@ -45,10 +45,10 @@ class ArchiveHandlers:
         self, request: pb.RecordScrubRequest, context: Any
     ) -> pb.RecordScrubResponse:
         """See admin_service.proto."""
-        _check(request)
         name = request.destination
         if not (_may(LEASE, name) or _may(ADMIN, name)):
             raise denied(current(), "lease", name)
+        _check(request)
         await self._meta_leader.known("destination", name)
         if not self._meta.feature(features.ARCHIVES):
             return pb.RecordScrubResponse()
