@@ -83,6 +83,7 @@ async def main(address: str) -> None:
                 ),
             ),
             create=True,
+            remove=["http.signing_secrets"],  # Each run replaces the secret of the one before.
         )
         async with client.producer() as producer:
             await producer.send_many(

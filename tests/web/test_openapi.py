@@ -198,7 +198,7 @@ class Requests:
         check_against_openapi(self._path, answer, status)
         if status != 200:
             return answer["error"]["message"]
-        if self.call.startswith(("Create", "Delete")):
+        if self.call.startswith(("Create", "Delete", "UpdateDestination")):
             self._renew()
         elif self.call in ("PatchTenants", "UpdateTenants"):
             # The next request would be merged with this one.

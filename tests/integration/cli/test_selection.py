@@ -230,6 +230,7 @@ def test_replays_and_rotations_fail_if_only_a_missing_argument_selects_all(
                 "warned", DeliveryPolicy(keep_delivered=600), http=HttpTarget("https://a.example/")
             ),
             create=True,
+            remove=["http.signing_secrets"],
         )
     code, _, err = run(*re.sub("^replay|^secret rotate", r"\g<0> warned", words).split())
     assert (code == 2 and missing in err) if missing else (code == 0 and "warning" not in err)

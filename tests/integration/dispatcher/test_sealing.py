@@ -376,12 +376,10 @@ async def test_both_secrets_sign_during_the_overlap_and_then_only_the_new_one(
     async with Client(site.nodes.addresses) as client:
         await configure(client, receiver.url)
         with site.dispatcher(site.keys):
-            for tenant, named, old in (
-                ("acme", ["acme"], OWN),
-                ("other", ["--whole-destination"], SHARED),
-            ):
+            for tenant, named, old in (("acme", ["acme"], OWN), ("other", [], SHARED)):
+                words = named or ["--whole-destination"]
                 made = json.loads(
-                    (await site.run("secret", "rotate", "hooks", *named, "-o", "json"))[0]
+                    (await site.run("secret", "rotate", "hooks", *words, "-o", "json"))[0]
                 )
                 new, end = made["signing_secret"], datetime.fromisoformat(made["overlap_end_time"])
                 assert round((end - datetime.now(UTC)).total_seconds() / 3600) == 24

@@ -102,7 +102,7 @@ def test_times_and_durations_that_say_what_they_are() -> None:
     )
     assert moment_or_ago("2h") < moment_or_ago("1h") and seconds("31536000s") == 365 * 86400
     assert moment_or_ago("61m") < moment_or_ago("3600s") < moment_or_ago("59m")
-    for text in ("2030", "203001", "20300131080000", "@1896076800000"):
+    for text in ("3600", "2030", "203001", "20300131080000", "@1896076800000"):
         with pytest.raises(typer.BadParameter):
             moment_or_ago(text)
 
