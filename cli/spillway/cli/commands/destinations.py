@@ -513,10 +513,10 @@ async def _apply_options(
 
 def _emptied(policy: FieldValues, http: FieldValues, texts: dict[str, str]) -> list[str]:
     """Returns the keys to which the options give empty values, or other names."""
-    from spillway.client.files.explicit_removals import RENAMED_LISTS, emptied, emptied_texts
+    from spillway.client.files.explicit_removals import REPLACED_LISTS, emptied, emptied_texts
 
     paths = [*emptied(policy), *emptied(http, "http."), *emptied_texts(texts)]
-    paths += RENAMED_LISTS.intersection(policy)
+    paths += REPLACED_LISTS.intersection(policy)
     if http.get("url") == "" and not (http.get("url_per_tenant") or http.get("warehouse")):
         paths.append("http")
     return paths

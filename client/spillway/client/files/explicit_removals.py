@@ -13,8 +13,8 @@ from typing import Any
 
 from spillway.client.files.policy_file import is_output, tables_of_kind
 
-# Recipes guess these names, and operators give the options in order to replace them with their own.
-RENAMED_LISTS = frozenset(("consent_categories", "segment_names"))
+# Recipes fill these lists, and operators set them by an option in order to replace the recipe's.
+REPLACED_LISTS = frozenset(("consent_categories", "segment_names", "http.withhold_from_tenants"))
 
 
 def emptied(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
@@ -28,11 +28,11 @@ def emptied(table: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
 
 def emptied_texts(texts: Mapping[str, str]) -> list[str]:
     """Returns the keys that `--with` or a form empties or switches off, and any of
-    RENAMED_LISTS that it sets."""
+    REPLACED_LISTS that it sets."""
     return [
         key
         for key, text in texts.items()
-        if key in RENAMED_LISTS or text.strip().lower() in ("", "false", "no", "0")
+        if key in REPLACED_LISTS or text.strip().lower() in ("", "false", "no", "0")
     ]
 
 
