@@ -46,6 +46,7 @@ def masked(owner: Any, secrets: bool = False, for_programs: bool = False) -> dic
     """
     out: dict[str, Any] = plain(owner)
     out.pop("warnings", None)  # not part of a destination; printed when it is changed
+    out.pop("move_credentials", None)  # belongs to one update, and no file may have it
     for path, field in SECRETS.items():
         table = out
         for name in path.split(".")[:-1]:
