@@ -225,6 +225,8 @@ def request_of(name: str) -> Any:
             request.route.targets.add(destination="crm")
         case "ValidateDefinitions":
             request.routes.add(source="crm-copies").targets.add(destination="crm")
+        case "ListDeadLetters":
+            request.ClearField("reason")
         case "FindMessage":
             request.shard, request.sequence = 1, 1 << 20
             request.ClearField("key")

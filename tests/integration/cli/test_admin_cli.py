@@ -200,7 +200,7 @@ def test_a_destination_of_a_typing_error_is_removed(run: Run) -> None:
     assert run("produce", "bililng", "oops")[0] == 0
     code, _, err = run("destination", "delete", "bililng", "--yes")
     assert code == 2 and golden(err, "has 1 messages.*")
-    assert run("purge", "bililng", "--yes")[0] == 0
+    assert run("purge", "bililng", "--whole-destination", "--yes")[0] == 0
     assert run("destination", "delete", "bililng", stdin="n\n")[0] == 1
     assert run("destination", "rm", "bililng", "--yes")[:2] == (0, "deleted 'bililng'\n")
     assert (
