@@ -6,10 +6,13 @@ from __future__ import annotations
 import re
 import resource
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
+from spillway.cluster import state_store
 from spillway.cluster.errors import StoreRefused
 from spillway.cluster.raft.disk import RocksDisk
 from spillway.cluster.rocks import open_files_max
@@ -44,6 +47,22 @@ def test_options_are_those_of_the_first_start(store: Callable[[Path], Any], tmp_
     assert found[0] == found[1] == found[2]
     if store is StateStore:
         assert found[2]["filter_policy"] == "bloomfilter" and found[2]["capacity"] == str(16 << 20)
+
+
+def test_the_cache_grows_with_the_files_up_to_its_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the filters of a day's dedup ids would be read again for each new id."""
+    monkeypatch.setattr(state_store, "BLOCK_CACHE_BYTES", 64 << 10)
+    monkeypatch.setattr(state_store, "BLOCK_CACHE_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(state_store, "_CACHE_PART", 1)
+    rows = [(b"%08d" % i, Random(i).randbytes(1000)) for i in range(4000)]
+    with closing(StateStore(tmp_path)) as store:
+        store.group(1).commit(1, 1, rows, [], [])
+        store.db.flush(True)
+        store.rest()
+        assert list(store.group(1).scan(b"0", b"1")) == rows
+        assert 512 << 10 < store._cache.get_usage() < 2 << 20
 
 
 def test_few_files_are_shared_with_connections(monkeypatch: pytest.MonkeyPatch) -> None:
