@@ -458,6 +458,11 @@ def form_schemas() -> dict[str, Any]:
                 "their values.",
             ),
             reset=said(SWITCH, "With a recipe, discard the destination's own changes."),
+            move_credentials=said(
+                SWITCH,
+                "The same receiver has moved to a URL with another origin, so the credentials go "
+                'along. To leave them behind, put "credentials" into `remove`.',
+            ),
             fields=said(
                 TEXTS, f"{KEYS} An empty text removes a field. Fields that are not named stay."
             ),

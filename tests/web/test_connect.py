@@ -18,9 +18,9 @@ from tests.waiting import block_until
 from tests.web.browser import NEEDS_CHROMIUM, button, change, chromium, settled
 
 pytestmark = pytest.mark.xdist_group("web-connect")
-LOG_IN = """async () => {
+LOG_IN = """async (granted) => {
   const { logIn } = await import(document.querySelector("script[type=module]").src.replace("app.js", "login.js"));
-  logIn({ destination: "crm", tenant: "acme", source: "events" });
+  logIn({ destination: "crm", tenant: "acme", granted });
 }"""  # noqa: E501
 
 
@@ -87,14 +87,16 @@ def test_the_portals_own_path_takes_only_links_and_has_no_console(server):
 
 @NEEDS_CHROMIUM
 def test_a_customer_connects_and_connects_again_and_its_browser_sees_no_secret(server, browser):
-    def login():
-        return server.call("DescribeTenant", tenant="acme", destinations=["crm"])["destinations"][
-            0
-        ]["login"]
+    def described():
+        found = server.call("DescribeTenant", tenant="acme", destinations=["crm"])
+        return found["destinations"][0]
 
-    def answer(word):
+    def login():
+        return described()["login"]
+
+    def answer(word, granted=None):
         with page.context.expect_page() as opened:
-            page.evaluate(LOG_IN)
+            page.evaluate(LOG_IN, granted)
         button(opened.value, word).click(no_wait_after=True)
         return opened.value
 
@@ -119,6 +121,11 @@ def test_a_customer_connects_and_connects_again_and_its_browser_sees_no_secret(s
                 "targets": [{"destination": "crm", "by_subscription": True}],
             },
         )
+        server.call(
+            "PatchTenants",
+            destination="events",
+            tenants=[{"name": "acme", "subscriptions": {"crm": {}}}],
+        )
         page.context.on(
             "request", lambda request: seen.append(f"{request.url} {request.post_data}")
         )
@@ -133,8 +140,10 @@ def test_a_customer_connects_and_connects_again_and_its_browser_sees_no_secret(s
         tool.revoke()
         server.send("events", "waited", tenant="acme")
         block_until(lambda: login() == "LOGIN_STATUS_ENDED")
+        # This window was opened before the first login was given, so it must not replace that.
+        expect(answer("Allow").get_by_role("status")).to_contain_text("Someone else has connected")
         tool.headers["Cross-Origin-Opener-Policy"] = "same-origin"
-        answer("Allow")
+        answer("Allow", described()["grant"]["create_time"])
         block_until(
             lambda: page.title() and "waited" in tool.events and login() == "LOGIN_STATUS_GIVEN"
         )
@@ -238,7 +247,10 @@ def test_an_account_is_connected_and_removed_in_an_app_with_an_opener_policy(ser
             button(dialog, "Close").click()
             if not removes:
                 change(
-                    frame, "Connect", f"sent to the account {host}", "The destination is connected"
+                    frame,
+                    "Reconnect",
+                    f"sent to the account {host}",
+                    "The destination is connected",
                 )
         assert (
             server.call("DescribeTenant", tenant="acme", destinations=["shop"])["destinations"][0][
@@ -246,3 +258,18 @@ def test_an_account_is_connected_and_removed_in_an_app_with_an_opener_policy(ser
             ]
             == "LOGIN_STATUS_MISSING"
         )
+
+        # A login must not bring back a subscription that was deleted while its window was open.
+        context.add_init_script(
+            "if (location.pathname.includes('callback')) setTimeout = (run) => run()"
+        )
+        button(frame, "Connect").click()
+        dialog.get_by_label("Account").fill(tool.url)
+        expect(dialog).to_contain_text("A window opens")
+        window = opened_by(button(dialog, "Connect with shop"))
+        expect(dialog).to_contain_text("in the other window")
+        server.call("DeleteEndpoint", destination="shop", tenant="acme")
+        button(window, "Allow").click(no_wait_after=True)
+        expect(window.get_by_role("status")).to_contain_text("changed or deleted meanwhile")
+        stored = server.call("GetTenant", destination="orders", tenant="acme")
+        assert not stored.get("tenant", {}).get("subscriptions")

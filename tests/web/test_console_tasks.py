@@ -443,11 +443,8 @@ def test_give_a_customer_its_own_page(page, server):
 
 def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     def subscriptions():
-        return list(
-            server.call("GetTenant", destination="events", tenant=MARKUP)
-            .get("tenant", {})
-            .get("subscriptions", ())
-        )
+        stored = server.call("GetTenant", destination="events", tenant=MARKUP)["tenant"]
+        return [name for name, one in stored["subscriptions"].items() if not one["disabled"]]
 
     def press(text):
         tab_to(page, text)
@@ -480,7 +477,7 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     button(dialog, "Unsubscribe").click()
     block_until(lambda: not subscriptions())
     page.keyboard.press("Escape")
-    expect(row(page, "analytics")).to_contain_text(re.compile("not subscribed.*Subscribe"))
+    expect(row(page, "analytics")).to_contain_text(re.compile("disconnected.*Subscribe"))
     shell(server, command)
     server.send(
         "events", *[json.dumps({"event": "Signed Up", "userId": "u"})] * 2, tenant=MARKUP, key="u"
@@ -933,21 +930,26 @@ def test_a_tenant_without_a_route_has_ticks_too_and_its_new_signing_secret_is_sh
     assert secret not in page.content()
 
 
-def test_a_new_filter_says_what_it_deletes_and_can_apply_to_later_events_only(page, server):
+def test_a_new_filter_applies_to_later_events_unless_the_waiting_ones_are_to_be_deleted(
+    page, server
+):
     server.call("CreateDestination", destination={"name": "backlog"})
     send(server, "backlog", "stark", "Signed Up", "Order Completed", "Signed Out")
     page.visit("show", destination="backlog", tenant="stark")
     dialog = page.get_by_role("dialog")
     button(page, "Edit").click()
     dialog.get_by_label("Other event names").fill("Order Completed")
+    command_in(dialog, "does not affect the 3 waiting events")
+    dialog.get_by_label("Also delete waiting events").check()
     command = command_in(dialog, "This deletes 2 of the 3 waiting events")
+    assert command.endswith("--delete-waiting")
     expect(button(dialog, "Save and delete events")).to_be_visible()
     inspect(page, "deletes-backlog")
     assert '"removed_max": 2' in shell(server, f"{command} --dry-run -o json")
 
-    dialog.get_by_label("Apply to new events only").check()
-    command = command_in(dialog, "They are still delivered")
-    assert command.endswith("--later-events-only") and "1 created" in shell(server, command)
+    dialog.get_by_label("Also delete waiting events").uncheck()
+    command = command_in(dialog, "does not affect the 3 waiting events")
+    assert "1 created" in shell(server, command)
     assert "Signed Up" in str(
         server.call("receive", destination="backlog", messages_max=10, wait="10s")
     )

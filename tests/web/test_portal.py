@@ -231,9 +231,6 @@ def test_a_customer_sets_up_and_mends_its_destinations(page, server):
         for one in settings("hooks")["http"]["signing_secrets"]
     ] == [secret]
     page.keyboard.press("Escape")
-    add(page, "hooks", "Add another")
-    expect(dialog.get_by_label("Endpoint")).to_have_value("2")
-    page.keyboard.press("Escape")
     follow(page, "hooks")
     assert secret not in page.content()
     change(
@@ -259,25 +256,6 @@ def test_a_customer_sets_up_and_mends_its_destinations(page, server):
     }
     assert (len(settings("hooks")["http"]["signing_secrets"]), headers) == (2, {"X-Note": MARKUP})
     # Before any event, so that nothing goes to that URL.
-    change(page, "Disconnect", "receive no new events", "disconnected")
-    assert not settings("events")["subscriptions"]
-    shows(page, "Not connected")
-    button(page, "Connect").click()
-    expect(dialog.get_by_label("Endpoint")).to_have_value("1")
-    dialog.get_by_label("Endpoint").select_option("2")
-    dialog.get_by_label("URL").fill("https://hooks.example/second")
-    button(dialog, "Connect").click()
-    expect(dialog).to_contain_text("The destination is connected")
-    page.keyboard.press("Escape")
-    assert list(settings("events")["subscriptions"]) == ["hooks#2"]
-    follow(page, "Destinations")
-    # The first endpoint is disconnected, but still has the secret and the header of its receiver.
-    add(page, "hooks", "Add another")
-    expect(dialog.get_by_label("Endpoint")).to_have_value("3")
-    page.keyboard.press("Escape")
-    follow(page, "Destinations")
-    follow(page, "hooks#2")
-    shows(page, "https://hooks.example/second")
     change(page, "Disconnect", "receive no new events", "disconnected")
 
     follow(page, "Destinations")
@@ -493,10 +471,8 @@ def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(pa
     follow(page, "direct")
     dialog = page.get_by_role("dialog")
     choose("Signed Up")
-    expect(dialog.get_by_label("Apply to new events only")).to_be_checked()
-    expect(dialog).to_contain_text(
-        "This excludes 5 of the 6 waiting events. They are still delivered"
-    )
+    expect(dialog.get_by_label("Also delete waiting events")).not_to_be_checked()
+    expect(dialog).to_contain_text("does not affect the 6 waiting events")
     in_its_words(page)
     inspect(page, "portal-keep-backlog")
     button(dialog, "Save").click()
@@ -514,11 +490,11 @@ def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(pa
     button(page, "Edit").click()
     dialog.locator("summary", has_text="Filter").click()
     dialog.get_by_label("Filter").fill('key == "u0"')
-    expect(dialog).to_contain_text("This excludes 6 of the 6 waiting events")
+    expect(dialog).to_contain_text("does not affect the 6 waiting events")
     page.keyboard.press("Escape")
 
     choose("Refunded")
-    dialog.get_by_label("Apply to new events only").uncheck()
+    dialog.get_by_label("Also delete waiting events").check()
     expect(dialog).to_contain_text("This deletes 5 of the 6 waiting events")
     inspect(page, "portal-delete-backlog")
     button(dialog, "Save and delete events").click()

@@ -290,7 +290,7 @@ def test_the_call_that_connects_adds_field_rules_to_those_of_the_operator(page, 
     expect(dialog).to_contain_text("Already hidden: context.ip")
     dialog.get_by_label("Add to fields to drop").select_option("traits.email")
     expect(button(dialog, "Connect")).to_be_enabled()
-    with page.expect_request("**/PatchTenants") as sent:
+    with page.expect_request("**/CreateEndpoint") as sent:
         button(dialog, "Connect").click()
     assert "traits.email" in sent.value.post_data
     expect(dialog).to_contain_text("The destination is connected")

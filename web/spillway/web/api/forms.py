@@ -71,6 +71,7 @@ class ApplyRequest(msgspec.Struct, forbid_unknown_fields=True):
     reset: bool | None = None
     fields: Texts | None = None
     remove: Annotated[list[str], msgspec.Meta(max_length=KEYS_MAX)] | None = None
+    move_credentials: bool | None = None
     etag: str | None = None
     create: bool | None = None
     validate_only: bool | None = None
@@ -151,6 +152,7 @@ class Forms:
             merged = _with_recipe(form, old)
             new = with_texts(merged.destination, form.fields or {})
             proposed = destination_to_pb(new)
+            proposed.move_credentials = bool(form.move_credentials)
             # An etag shows that the caller has seen the values that its fields replace.
             texts = form.fields or {}
             remove = [*(form.remove or ()), *(texts if form.etag else emptied_texts(texts))]
@@ -230,6 +232,8 @@ class Forms:
                 destination = destination_to_pb(
                     with_texts(destination_from_pb(destination), form.fields)
                 )
+            # A preview sends nothing, so it may show a new URL with the stored credentials.
+            destination.move_credentials = True
             await self._validate(destination, list(form.fields), token)
         tenant = pb.Tenant(name=form.tenant or "")
         if form.tenant:

@@ -205,6 +205,14 @@ const ERRORS = [
     /changed concurrently/,
     "Someone else has just changed these settings. Close this form and try again.",
   ],
+  [
+    /would remove the tenant's own/i,
+    "This cannot be left empty, because your events would then go to an account that is not yours. Enter a new value, or choose Disconnect.",
+  ],
+  [
+    /must delete this endpoint/,
+    "We have set this up for you, so contact support to delete it. Nothing is sent to it while it is disconnected.",
+  ],
   [/must be public/, "The URL must be public. Private and local addresses are not allowed."],
   [/set by the dispatcher/, "This header is set automatically. Remove it, or use another name."],
   [/refer to secrets/, "This value cannot contain ${…}. Enter the secret itself."],

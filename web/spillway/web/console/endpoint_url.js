@@ -6,7 +6,7 @@ import { visible } from "./words.js";
 const nothing = async () => undefined;
 
 /** Leaves out the query, any password and a sealed path, which may be secrets and would be shown in every list. */
-const withoutSecrets = (url) =>
+export const withoutSecrets = (url) =>
   url.replace(/([?#]|\/sealed:).*/s, "").replace(/(?<=\/\/)[^/]*@/, "");
 
 /** Returns whether an entry of DescribeTenant is an endpoint with the tenant's own URL, or needs such a URL. */

@@ -1,21 +1,24 @@
-// Says what a new choice of events does to those that wait, and lets the viewer keep them. It reads the `backlog` of a dry run.
-import { viewer } from "../access.js";
+// Says what a new choice of events does to those that wait, and lets the viewer delete them. It reads the `backlog` of a dry run.
 import { html } from "../ui.js";
 import { number, plural } from "../words.js";
 
-/** Is on at first for customers, who cannot get a deleted event back. It is `quiet`, because the dry run always counts without it. */
-export const keepField = () => ({
-  key: "keep_waiting",
+export const deleteField = () => ({
+  key: "delete_waiting",
   kind: "switch",
-  quiet: true,
-  default: String(Boolean(viewer.customer)),
-  label: "Apply to new events only",
-  help: "Events that are already waiting are still delivered, even if the new selection or filter excludes them",
+  label: "Also delete waiting events that no longer match",
+  help: "Otherwise the change applies to new events only",
 });
 
-/** Returns the request's `later_events_only`. `change` is the dry run's. Older nodes would ignore the field, or refuse it. */
-export const keeps = (form, change) =>
-  form.values.keep_waiting === "true" && Boolean(change?.backlog?.can_be_kept);
+const deletes = (form) => form.values.delete_waiting === "true";
+
+/** Returns whether the change spares waiting events that it excludes. `change` is the dry run's. */
+export const keeps = (form, change) => !deletes(form) && Boolean(change?.backlog?.can_be_kept);
+
+/** Returns the fields of PatchTenants about waiting events. Nodes that are not yet upgraded delete them without `later_events_only`. */
+export const backlogOptions = (form, change) => ({
+  delete_waiting: deletes(form) || undefined,
+  later_events_only: keeps(form, change) || undefined,
+});
 
 const atRisk = (backlog) => Boolean(backlog) && (backlog.removed_max > 0 || backlog.incomplete);
 
@@ -34,15 +37,16 @@ function howMany({ waiting, removed_min: least, removed_max: most, incomplete })
 }
 
 export function backlogNotice(form, change) {
-  if (!atRisk(change?.backlog)) return null;
-  const count = howMany(change.backlog);
-  return keeps(form, change)
-    ? html`<p class="notice">This excludes ${count}. They are still delivered, because the change applies to new events only.</p>`
-    : html`
-      <p class="notice bad">
-        <strong>This deletes ${count}.</strong> They cannot be recovered.
-        ${change.backlog.can_be_kept && " To keep them, tick “Apply to new events only”."}
-      </p>`;
+  const backlog = change?.backlog;
+  if (keeps(form, change))
+    return (
+      backlog.waiting > 0 &&
+      html`<p class="notice">The change applies to new events only, so it does not affect the ${plural(backlog.waiting, "waiting event")}.</p>`
+    );
+  return (
+    atRisk(backlog) &&
+    html`<p class="notice bad"><strong>This deletes ${howMany(backlog)}.</strong> They cannot be recovered.</p>`
+  );
 }
 
 /** Returns the warnings of a dry run without the one that `backlogNotice` words. */

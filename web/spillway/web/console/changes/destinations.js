@@ -6,7 +6,7 @@ import { nameLabel } from "../labels.js";
 import { link } from "../parts.js";
 import { Mapped } from "../requests.js";
 import { html } from "../ui.js";
-import { name, sentence } from "../words.js";
+import { name, sentence, visible } from "../words.js";
 import { command, pairs } from "./command.js";
 import { dryRun } from "./dialog.js";
 import { differences, fieldsFor, formOf } from "./settings.js";
@@ -87,20 +87,54 @@ export const create = () => ({
     differences(html`Created ${link({ destination: values.name.trim() })}.`, { warnings }),
 });
 
+const CREDENTIALS = {
+  key: "credentials",
+  label: "Stored credentials",
+  options: [
+    { value: "move", label: "Send them along: the same receiver has moved" },
+    { value: "leave", label: "Leave them behind: this is another receiver" },
+  ],
+  help: "If they stay behind, tenants with their own wait until they enter them again, and a signing secret is replaced. Rotate it to see a new one",
+};
+
+/** Nodes refuse a URL with another scheme, host or port until they are told what becomes of the credentials. */
+function asksAboutCredentials({ message }) {
+  const [, change] = message.match(/(changes the .*)\. If the same receiver has moved/s) ?? [];
+  return (
+    change && {
+      field: CREDENTIALS,
+      why: `This ${visible(change)}, under “${CREDENTIALS.label}”.`,
+    }
+  );
+}
+const moves = ({ values }) => values.credentials === "move" || undefined;
+const leftBehind = ({ values }) => (values.credentials === "leave" ? ["credentials"] : []);
+
 const editing = (destination) => ({
   verb: "Save",
   allowed: viewer.access.may("admin", { destination }),
   wide: true,
   method: APPLY,
   load: (_, options) => call(...reading(destination), options),
-  request: (form) => ({ name: destination, etag: form.known.etag, fields: settingsIn(form) }),
+  asks: asksAboutCredentials,
+  request: (form) => ({
+    name: destination,
+    etag: form.known.etag,
+    fields: settingsIn(form),
+    move_credentials: moves(form),
+    remove: leftBehind(form),
+  }),
   did: ({ warnings }) =>
     differences("Saved. The change also applies to waiting messages.", { warnings }),
 });
 
 const applying = (destination, form) =>
   Object.keys(settingsIn(form)).length > 0 &&
-  command("destination apply", [destination], { "--with": pairs(settingsIn(form)) });
+  command("destination apply", [destination], {
+    "--with": pairs(settingsIn(form)),
+    "--move-credentials": moves(form),
+    "--remove": leftBehind(form),
+  });
 
 export const edit = ({ destination }) => ({
   ...editing(destination),
@@ -117,7 +151,10 @@ export const edit = ({ destination }) => ({
 });
 
 const resets = (form) => form.values.reset === "true";
-const removedIn = (form) => form.values.remove.split(/[\s,]+/).filter(Boolean);
+const removedIn = (form) => [
+  ...form.values.remove.split(/[\s,]+/).filter(Boolean),
+  ...leftBehind(form),
+];
 const givenBlanks = (form) =>
   Object.fromEntries(Object.entries(filledBlanks(form)).filter(([, text]) => text || resets(form)));
 
@@ -153,6 +190,7 @@ export const applyRecipe = ({ destination }) => ({
   request: (form) => ({
     name: destination,
     remove: removedIn(form),
+    move_credentials: moves(form),
     etag: form.known.etag,
     recipe: form.values.recipe,
     set: givenBlanks(form),
@@ -163,6 +201,7 @@ export const applyRecipe = ({ destination }) => ({
       "--recipe": form.values.recipe,
       "--set": pairs(givenBlanks(form)),
       "--remove": removedIn(form),
+      "--move-credentials": moves(form),
       "--reset": resets(form),
     }),
   ready: (_, answer) => answer.differences.length > 0,

@@ -5,12 +5,13 @@
 //   final          it cannot be undone
 //   main           its button stands out
 //   leadsTo        the address to open once it is made and its dialog is closed
-//   load           fetches the `known` of its form; again whenever the field `reloads` changes
+//   load           fetches the `known` of its form; again whenever the field `reloads` changes. For `known.seen`, see conditions.js
 //   fields         see form.js. A `quiet` one does not change what it will do
 //   about          stands above the fields
 //   method, request, command
 //   make, title, verbOf    in place of the call, the heading and the verb, where those are not so simple
-//   check          makes a dry run, whose answer goes to `says`, `ready`, `request`, `command`, `verbOf` and `did`
+//   check          makes a dry run, whose answer goes to `says`, `ready`, `request`, `command`, `make`, `verbOf` and `did`
+//   asks           takes a refusal that the viewer can answer, and returns the `field` for that, and `why` it is needed
 //   says, did      what it will do, and what it has done
 //
 // Functions get the form: what `read` in form.js returns, and `known`.
@@ -19,6 +20,7 @@ import { viewer } from "../access.js";
 import { call, news, refresh } from "../api.js";
 import { told } from "../trouble.js";
 import { html, useLayoutEffect, useRef, useState } from "../ui.js";
+import { callIfUnchanged } from "./conditions.js";
 import { Fields, blame, read } from "./form.js";
 
 const TYPING_MS = 350; // after the last key, until the dry run
@@ -30,9 +32,13 @@ export function changeButton(change) {
   return html`<button type="button" class=${change.final ? "danger" : change.main && "main"} onClick=${ask}>${change.label}</button>`;
 }
 
+/** Makes the call of a change, on the condition that what its form has seen still holds. */
+export const submit = (method, request, { known: { seen } }, options) =>
+  seen ? callIfUnchanged(method, request, seen, options) : call(method, request, options);
+
 /** Is the `check` of a change whose call has `validate_only`. */
 export function dryRun(form, options) {
-  return call(this.method, { ...this.request(form), validate_only: true }, options);
+  return submit(this.method, { ...this.request(form), validate_only: true }, form, options);
 }
 
 /** Belongs on the page once. The dialog keeps the change that was asked for, whatever moves behind it. */
@@ -118,12 +124,13 @@ function Dialog({ change, closed }) {
   const stop = useRef(new AbortController()).current;
   const [typed, setTyped] = useState({});
   const [made, setMade] = useState(); // `working`, then `text` or `error`
+  const [asked, setAsked] = useState(); // the field that a refusal has added
   const loading = useAnswer(
     typed[change.reloads] ?? "",
     change.load && ((options) => change.load(typed, options)),
   );
   const known = change.load ? loading.answer : {};
-  const fields = (known && change.fields?.(typed, known)) || [];
+  const fields = [...((known && change.fields?.(typed, known)) || []), ...(asked ? [asked] : [])];
   const form = { ...read(fields, typed), known };
   const plan = usePlan(
     change,
@@ -151,8 +158,8 @@ function Dialog({ change, closed }) {
     setMade({ working: true, text: "Working … Closing this dialog cancels the remaining work." });
     const options = { signal: stop.signal };
     const answer =
-      change.make?.(form, options) ??
-      call(change.method, change.request(form, plan.answer), options);
+      change.make?.(form, options, plan.answer) ??
+      submit(change.method, change.request(form, plan.answer), form, options);
     await answer.then(
       (done) => setMade({ text: change.did(done, form, plan.answer) }),
       (error) => setMade({ error }),
@@ -172,7 +179,9 @@ function Dialog({ change, closed }) {
 
   const { text, error, command, busy } = made ?? plan;
   const open = !made || made.error;
-  const wrong = error && blame(fields, error);
+  const question = error && change.asks?.(error);
+  useLayoutEffect(() => void (question && setAsked(question.field)), [question?.field]);
+  const wrong = error && !question && blame(fields, error);
   const confirms = open && change.method && (asks || plan.ready);
   return html`
     <dialog ref=${dialog} class=${change.wide && open && "wide"} aria-labelledby="question" aria-describedby="effect" onClose=${close}>
@@ -182,7 +191,7 @@ function Dialog({ change, closed }) {
         ${open && fields.length > 0 && html`<${Fields} fields=${fields} values=${form.values} set=${set} wrong=${wrong} />`}
         <div class="plan" aria-busy=${Boolean(busy)}>
           <div id="effect" role="status" class=${error && "notice bad"}>
-            ${wrong ? "Correct the marked field." : error ? told(error) : text}
+            ${wrong ? "Correct the marked field." : error ? (question?.why ?? told(error)) : text}
           </div>
           ${command && html`<p class="muted">Equivalent command:</p><pre class="command">${command}</pre>`}
         </div>

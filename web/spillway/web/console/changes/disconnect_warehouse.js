@@ -4,6 +4,7 @@ import { call } from "../api.js";
 import { html } from "../ui.js";
 import { time } from "../words.js";
 import { command, wordsOf } from "./command.js";
+import { see } from "./conditions.js";
 
 // As in `contract/warehouses.py`.
 const CONNECTION_FIELDS = [
@@ -27,18 +28,18 @@ export const disconnectWarehouse = ({ destination, tenant }) => ({
   allowed: viewer.access.may("manage", { destination, tenant }),
   method: "PatchTenants",
   async load(_, options) {
-    const [stored, { tables }] = await Promise.all([
-      call("GetTenant", { destination, tenant }, options),
+    const [own, { tables }] = await Promise.all([
+      see({ destination, tenant }, options),
       call("ListWarehouseTables", { tenant }, options),
     ]);
     const pending = tables.find(
       (one) => one.destination === destination && one.tenant === tenant && one.pending_since_time,
     );
-    return { etag: stored.tenant?.etag, pendingSince: pending?.pending_since_time };
+    return { seen: [own], pendingSince: pending?.pending_since_time };
   },
-  request: ({ known }) => ({
+  request: () => ({
     destination,
-    tenants: [{ name: tenant, etag: known.etag }],
+    tenants: [{ name: tenant }],
     update_mask: CONNECTION_FIELDS,
   }),
   command: () => command("tenant disconnect", wordsOf({ destination, tenant })),

@@ -6,6 +6,7 @@ import { syncsSinceReload } from "../syncs.js";
 import { html } from "../ui.js";
 import { time } from "../words.js";
 import { command, wordsOf } from "./command.js";
+import { see } from "./conditions.js";
 import { changeButton } from "./dialog.js";
 
 const SINCE = "http.values.since";
@@ -41,12 +42,13 @@ export const reload = ({ destination, tenant }) => ({
   allowed: viewer.access.may("manage", { destination, tenant }),
   method: "PatchTenants",
   async load(_, options) {
-    const [{ destinations }, { attempts }] = await Promise.all([
+    const [own, { destinations }, { attempts }] = await Promise.all([
+      see({ destination, tenant }, options),
       call("DescribeTenant", { tenant, destinations: [destination] }, options),
       call("ListAttempts", { destination, tenant }, options),
     ]);
     const use = destinations.find((one) => one.tenant === tenant);
-    return { start: startOf(use, syncsSinceReload(attempts)) };
+    return { seen: [own], start: startOf(use, syncsSinceReload(attempts)) };
   },
   request: ({ known }) => ({
     destination,

@@ -119,7 +119,7 @@ export function tenantOf(changed) {
       .slice(0, -1)
       .reduce((outer, part) => (outer[part] ??= Object.create(null)), tenant);
     owner[path.at(-1)] =
-      field?.kind === "switch" || key === "disabled"
+      field?.kind === "switch" || ["disabled", "http.inherits_credentials"].includes(key)
         ? text === "true"
         : field?.kind === "texts"
           ? text

@@ -6,16 +6,26 @@ import { nameLabel } from "../labels.js";
 import { Copyable } from "../parts.js";
 import { html } from "../ui.js";
 import { plural, subjectName, time, visible } from "../words.js";
-import { backlogNotice, keepField, keeps, otherWarnings, saving } from "./backlog.js";
+import {
+  backlogNotice,
+  backlogOptions,
+  deleteField,
+  keeps,
+  otherWarnings,
+  saving,
+} from "./backlog.js";
 import { command, wordsOf } from "./command.js";
+import { see, seeing } from "./conditions.js";
 import { dryRun } from "./dialog.js";
 import { LISTS } from "./hiding.js";
 import { listsEvents, maskedPairs, missingIn, needFields, needsOf } from "./needs.js";
+import { atTypedOrigin, moves, originFields } from "./origins.js";
 import { asksForReload, offerAfter } from "./reload.js";
 import { differences, fieldsFor, formOf, outcome, tenantOf, textsOf } from "./settings.js";
 import { eventOption, sentNames, tickFields, ticked } from "./ticks.js";
 
 const FIRST = ["http.url", "http.headers", "http.values"];
+const CHOOSING = ["events", "other_names", "filter", "http.mapping.filter"];
 const OPERATORS_ONLY = /^http\.(mapping\.|secrets$)/;
 const FILTER = {
   key: "filter",
@@ -35,6 +45,23 @@ const CONSENT = {
   group: "consent",
   help: "The required categories, as the tenant's consent manager names them. They replace the destination's categories",
 };
+
+const FALL_BACK = {
+  key: "fall_back",
+  kind: "switch",
+  label: "Use the destination's URL and credentials instead",
+  help: "The tenant's waiting and later messages then reach the receiver or account that all tenants share",
+};
+
+/** Is the `asks` of a change that nodes refuse if it leaves a tenant with the destination's URL or credentials. */
+const asksToFallBack = ({ message }) =>
+  /--remove http\b/.test(message)
+    ? {
+        field: FALL_BACK,
+        why: `This would send the tenant's messages to the destination's URL, or with its credentials. To allow that, tick “${FALL_BACK.label}”.`,
+      }
+    : undefined;
+const removed = ({ values }) => (values.fall_back === "true" ? ["http"] : undefined);
 
 /** Returns the entry of DescribeTenant for a subject. */
 async function described({ destination, tenant }, options) {
@@ -104,10 +131,8 @@ export const edit = (subject) => ({
   wide: true,
   method: "PatchTenants",
   async load(_, options) {
-    const [{ tenant = {} }, use] = await Promise.all([
-      call("GetTenant", subject, options),
-      described(subject, options),
-    ]);
+    const [own, use] = await Promise.all([see(subject, options), described(subject, options)]);
+    const tenant = own.stored ?? {};
     // With a subscription, events are chosen there, so that the others are not even copied.
     const ticks =
       !viewer.customer &&
@@ -115,7 +140,7 @@ export const edit = (subject) => ({
       ((!use.offered_by && !listsEvents(use)) || tenant.events?.length > 0);
     const sent = ticks ? await sentNames(customerOf(use), use, options) : undefined;
     return {
-      etag: tenant.etag,
+      seen: [own],
       values: textsOf(tenant),
       use,
       sent,
@@ -123,19 +148,24 @@ export const edit = (subject) => ({
       http: tenant.http,
     };
   },
-  fields: (typed, { use, values, sent, events }) => [
-    ...endpointFields(subject, use, values),
-    ...(sent ? tickFields(sent, events) : []),
-    ...formOf([FILTER, CONSENT], values, []),
-    ...(!use.warehouse && ["events", "other_names", "filter"].some((key) => key in typed)
-      ? [keepField()]
-      : []),
-  ],
+  fields(typed, known) {
+    const { use, values, sent, events } = atTypedOrigin(typed, known);
+    return [
+      ...endpointFields(subject, use, values),
+      ...originFields(typed, known),
+      ...(sent ? tickFields(sent, events) : []),
+      ...formOf([FILTER, CONSENT], values, []),
+      ...(!use.warehouse && CHOOSING.some((key) => key in typed) ? [deleteField()] : []),
+    ];
+  },
+  asks: asksToFallBack,
   request: (form, tried) => ({
     destination: subject.destination,
     update_mask: edited(form).mask,
-    later_events_only: keeps(form, tried) || undefined,
-    tenants: [{ ...edited(form).tenant, name: subject.tenant, etag: form.known.etag }],
+    move_credentials: moves(form),
+    remove: removed(form),
+    ...backlogOptions(form, tried),
+    tenants: [{ ...edited(form).tenant, name: subject.tenant }],
   }),
   async check(form, options) {
     if (edited(form).mask.length) return (await dryRun.call(this, form, options)).changes[0];
@@ -152,12 +182,14 @@ export const edit = (subject) => ({
         : "No changes yet.",
       { ...answer, warnings: otherWarnings(answer) },
     )}`,
-  command: (form, tried) =>
+  command: (form) =>
     edited(form).mask.length > 0 &&
     command("tenant apply", wordsOf(subject), {
       "--with": maskedPairs(form),
       "--event": eventOption(form),
-      "--later-events-only": keeps(form, tried),
+      "--move-credentials": moves(form),
+      "--remove": removed(form),
+      "--delete-waiting": form.values.delete_waiting === "true",
     }),
   did(answer, form, tried) {
     if (!form.known.use.warehouse)
@@ -175,6 +207,7 @@ export const edit = (subject) => ({
 export const disabling = (subject, disabled) => ({
   allowed: viewer.access.may("manage", subject),
   method: "PatchTenants",
+  load: seeing(subject),
   request: () => ({
     destination: subject.destination,
     tenants: [{ name: subject.tenant, disabled }],
@@ -224,9 +257,11 @@ export const remove = (subject) => ({
         ]
       : []),
   ],
+  asks: asksToFallBack,
   request: ({ values }) => ({
     destination: subject.destination,
     tenants: [subject.tenant],
+    remove: removed({ values }),
     purge: values.purge === "true",
     delete_field_rules: values.delete_field_rules === "true",
   }),
@@ -249,9 +284,25 @@ export const remove = (subject) => ({
   command: ({ values }) =>
     command("tenant delete", wordsOf(subject), {
       "--purge": values.purge === "true",
+      "--remove": removed({ values }),
       "--delete-field-rules": values.delete_field_rules === "true",
     }),
   did: () => "The settings are deleted.",
+});
+
+/** Deletes an endpoint whole, with its subscriptions. */
+export const deleteEndpoint = (subject) => ({
+  label: "Delete endpoint",
+  final: true,
+  allowed: viewer.access.may("manage", subject),
+  method: "DeleteEndpoint",
+  load: seeing(subject),
+  request: () => subject,
+  check: dryRun,
+  command: () => command("tenant delete-endpoint", wordsOf(subject)),
+  says: (_, { messages, dead_letters: letters }) =>
+    `This deletes the subscription, URL, credentials and chosen events of ${subjectName(subject)}, with ${plural(messages, "waiting message")} and ${plural(letters, "dead letter")}. It cannot be undone. Limits and field rules stay.`,
+  did: () => "The endpoint is deleted.",
 });
 
 export const rotate = (subject) => ({

@@ -4,6 +4,8 @@ import { call, useCall } from "../api.js";
 import { erase, makeLink } from "../changes/customers.js";
 import { changeButton } from "../changes/dialog.js";
 import { chooseEvents, subscribe, unsubscribe } from "../changes/subscriptions.js";
+import { deleteEndpoint } from "../changes/tenants.js";
+import { isConnection } from "../connections.js";
 import { EndpointUrl } from "../endpoint_url.js";
 import { History, historyOf } from "../history.js";
 import {
@@ -41,10 +43,13 @@ export function Tools({ tenant, answer, switches }) {
     ${statusOf(one)} ${visible(one.answer)} <span class="muted">(${eventLink(idOf(one), { tenant, key: one.key })},${" "}
     <time>${age(Number(one.start_unix_ms), answer.at)} ago</time>)</span>`;
   const lastSync = ({ last_attempt: one }) => one && state(resultOf(one));
-  const action = (use) =>
+  const changesOf = (use) =>
     use.subscribed
-      ? html`<div class="row">${[chooseEvents(use), unsubscribe(tenant, use)].map(changeButton)}</div>`
-      : changeButton(use.offered_by && subscribe(tenant, use));
+      ? [chooseEvents(use), unsubscribe(tenant, use)]
+      : use.offered_by
+        ? [subscribe(tenant, use), isConnection(use) && deleteEndpoint(subjectOf(use))]
+        : [];
+  const action = (use) => html`<div class="row">${changesOf(use).map(changeButton)}</div>`;
   return html`
     ${table(answer.destinations, (use) => JSON.stringify(subjectOf(use)), "", {
       Destination: (use) =>

@@ -1,5 +1,6 @@
 // Says in a few words how a destination is doing, or a customer in one. A state is [tone, word, reason].
 import { missingIn } from "../changes/needs.js";
+import { isConnection, isOff } from "../connections.js";
 import { badge, href } from "../parts.js";
 import { lastFailed } from "../requests.js";
 import { html } from "../ui.js";
@@ -93,7 +94,9 @@ export function lackOf(use) {
 
 /** Takes an entry of DescribeTenant. */
 export function stateOfUse(use) {
-  const off = use.offered_by && !use.subscribed && use.messages === "0";
+  if (use.disconnected && isConnection(use))
+    return ["", "disconnected", use.messages > 0 ? "its messages wait" : ""];
+  const off = isOff(use) && use.messages === "0";
   if (!off && !use.paused && !use.destination_paused && !use.disabled && lackOf(use))
     return lackOf(use);
   if (use.messages > 0 && use.explanation) {
@@ -109,7 +112,7 @@ export function stateOfUse(use) {
   }
   if (use.paused || use.destination_paused)
     return ["warn", "paused", use.paused ? "by an operator" : "with the whole destination"];
-  if (use.disabled) return ["warn", "disabled", use.disabled_reason];
+  if (use.disabled && !use.disconnected) return ["warn", "disabled", use.disabled_reason];
   if (off) return ["", "not subscribed"];
   if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"]; // nodes before 0.6 do not list it as missing
   if (use.warehouse && use.last_attempt?.failed) return ["warn", "last sync failed"];

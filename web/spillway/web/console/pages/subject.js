@@ -8,9 +8,10 @@ import { disconnectWarehouse } from "../changes/disconnect_warehouse.js";
 import { openValues } from "../changes/needs.js";
 import { RELOAD_HINT, ReloadNotice, reload } from "../changes/reload.js";
 import { offer } from "../changes/routes.js";
-import { chooseEvents, useSubscription } from "../changes/subscriptions.js";
+import { chooseEvents, subscribe, useSubscription } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
+import { isConnection } from "../connections.js";
 import { Funnel } from "../funnel.js";
 import { History } from "../history.js";
 import { Heading, badge, customerLink, facts, href, link, loaded } from "../parts.js";
@@ -55,7 +56,7 @@ function lastFailure({ last_failure: last, why, at }) {
 function State({ subject, access, letters, more, warning, children }) {
   const owner = { ...subject, key: undefined };
   const show = (told) => html`
-    <div class="notice ${toneOf(told) || (more?.Disabled || warning || letters > 0 ? "warn" : "")}">
+    <div class="notice ${toneOf(told) || (more?.Disabled || more?.Disconnected || warning || letters > 0 ? "warn" : "")}">
       <strong>${(told.messages === "0" && warning) || headline(told, letters)}</strong>
       ${facts({
         Setup: told.messages > 0 && warning,
@@ -195,7 +196,8 @@ function Tenant({ subject, access }) {
       (visible(values["http.url"] ?? "") ||
         (use.url_per_tenant ? "none yet" : "the destination's")),
     Description: visible(values["http.description"] ?? ""),
-    Disabled: use?.disabled && (visible(use.disabled_reason) || "Its messages wait."),
+    [use?.disconnected ? "Disconnected" : "Disabled"]:
+      use?.disabled && (visible(use.disabled_reason) || "Its messages wait."),
     Subscription:
       use?.offered_by &&
       (use.subscribed ? html`on ${copied && html`for <code>${visible(copied)}</code>`}` : "off"),
@@ -213,16 +215,16 @@ function Tenant({ subject, access }) {
     return html`<${TenantsWarehouse} ...${{ subject, access, use, values, more, warning, notices }} />`;
   return html`
     <${Heading} kind="Tenant" title=${name(tenant)} above=${[link({ destination })]}>
-      ${[tenants.edit, ...(use?.http ? [sendTest, destinations.tryMapping, tenants.rotate] : []), ...(use?.has_settings ? [tenants.remove] : [])].map((one) => changeButton(one(subject)))}
+      ${[tenants.edit, ...(use?.http ? [sendTest, destinations.tryMapping, tenants.rotate] : []), ...(use?.offered_by && isConnection(use) ? [tenants.deleteEndpoint] : []), ...(use?.has_settings ? [tenants.remove] : [])].map((one) => changeButton(one(subject)))}
     <//>
     <${State} subject=${subject} access=${access} letters=${use?.dead_letters} more=${more} warning=${warning}>
       ${use?.subscribed && changeButton(chooseEvents(use))}
-      ${use?.disabled && changeButton(tenants.enable(subject))}
-      ${replays && changeButton(changes.replay(subject))}
+      ${use?.disabled && changeButton(use.disconnected && use.offered_by ? subscribe(tenants.customerOf(use), use) : tenants.enable(subject))}
+      ${replays && !use?.disconnected && changeButton(changes.replay(subject))}
     <//>
     ${notices}
     <${Funnel} subject=${subject} />
-    ${use?.http !== false && html`<${Attempts} subject=${subject} replays=${replays} />`}
+    ${use?.http !== false && html`<${Attempts} subject=${subject} replays=${replays && !use?.disconnected} />`}
     <${History} request=${{ destinations: [destination], tenant, exact_tenant: true }} />
     ${use?.messages !== "0" && html`<${Failing} subject=${subject} />`}
     <${Queues} subject=${subject} />

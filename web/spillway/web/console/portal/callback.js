@@ -2,10 +2,12 @@
 //
 // The ticket stays in this window's sessionStorage, so no other window or browser can finish the flow.
 import { call, passes, remembered, token } from "../api.js";
+import { callIfUnchanged, see } from "../changes/conditions.js";
 import { errorOf } from "../customer_text.js";
 import { CALLBACK, report } from "./login.js";
 
 const HERE = location.origin + location.pathname; // nodes refuse a login that comes back at the address of another destination
+const [READS_MAX, READ_AGAIN_MS] = [20, 500]; // far longer than a form takes to save
 const status = document.getElementById("login-status");
 const stored = remembered("login", CALLBACK);
 
@@ -42,14 +44,54 @@ async function begin(flow) {
   location.replace(url);
 }
 
+/** A login can take minutes, and must not replace one that somebody else has given meanwhile. */
+async function checkGrant({ destination, tenant }, granted) {
+  const { destinations } = await call("DescribeTenant", { tenant, destinations: [destination] });
+  const { grant } = destinations.find((one) => one.tenant === tenant) ?? {};
+  if (grant && grant.create_time !== granted)
+    throw refusal(
+      "Someone else has connected an account meanwhile. Check it before you connect again.",
+    );
+}
+
+/**
+ * Reads the subscription that the form saves while this window opens. A provider that does not ask again can be quicker than that. If the
+ * form has failed, or the subscription was deleted since, switching it on would send all events.
+ */
+async function savedSubscription({ source, customer, target, events }) {
+  const textOf = (names) => JSON.stringify([...names].sort());
+  for (let attempt = 0; attempt < READS_MAX; attempt++) {
+    const route = await see({ destination: source, tenant: customer });
+    const saved = route.stored?.subscriptions[target];
+    if (saved && textOf(saved.events) === textOf(events)) return route;
+    await new Promise((resolve) => setTimeout(resolve, READ_AGAIN_MS));
+  }
+  throw refusal(
+    "Its settings were changed or deleted meanwhile. Close the form, and connect again.",
+  );
+}
+
+const switchOn = ({ source, customer, target }, route) =>
+  callIfUnchanged(
+    "PatchTenants",
+    {
+      destination: source,
+      tenants: [{ name: customer, subscriptions: { [target]: {} } }],
+      update_mask: [`subscriptions.\`${target}\`.disabled`],
+    },
+    [route],
+  );
+
 async function finish(
-  { id, destination, tenant, source, account, ticket },
+  { id, destination, tenant, account, granted, subscription, ticket },
   { state, code, error, ...parameters },
 ) {
   const subject = { destination, tenant };
   stored.set("");
   if (error === "access_denied") throw refusal("Access was not granted.");
   if (error) throw refusal(`Access was not granted (${error.slice(0, 60)}).`);
+  await checkGrant(subject, granted);
+  const route = subscription && (await savedSubscription(subscription));
   await call("FinishLogin", {
     ...subject,
     redirect_uri: HERE,
@@ -59,11 +101,7 @@ async function finish(
     code,
     parameters,
   });
-  if (source)
-    await call("PatchTenants", {
-      destination: source,
-      tenants: [{ name: tenant, subscriptions: { [destination]: {} } }],
-    });
+  if (subscription) await switchOn(subscription, route);
   // What waited for the login goes at once. The login is saved even if these calls fail, and the portal then offers the test.
   const test = await call("RetryStuckQueues", subject)
     .then(() => call("SendTestEvent", subject))

@@ -1,9 +1,10 @@
 // Gives the changes that customers may make their own words, and shorter forms; see ../changes/dialog.js.
-import { call } from "../api.js";
 import { backlogNotice, keeps } from "../changes/backlog.js";
 import * as deliveries from "../changes/deliveries.js";
+import { submit } from "../changes/dialog.js";
 import { EVENT_LIST, needLabel } from "../changes/needs.js";
-import { unsubscribe } from "../changes/subscriptions.js";
+import { atTypedOrigin } from "../changes/origins.js";
+import { drains, unsubscribe } from "../changes/subscriptions.js";
 import * as tenants from "../changes/tenants.js";
 import { sendTest } from "../changes/trial.js";
 import { reasonOf } from "../customer_text.js";
@@ -13,9 +14,10 @@ import { plural, visible } from "../words.js";
 import { ExternalId, signingSecrets } from "./connecting.js";
 import { LABELS, consentField, customersFields, needsOf } from "./forms.js";
 import { removeLogin } from "./grants.js";
+import { originNotice } from "./origins.js";
 import { catalogue } from "./tools.js";
 import { warningNotices } from "./warnings.js";
-import { toolOf, waiting } from "./words.js";
+import { titleOf, toolOf, waiting } from "./words.js";
 
 const SENT_AGAIN = (count) => `${plural(count, "event")} will be sent again.`;
 
@@ -26,9 +28,10 @@ export function disconnect(customer, use) {
     ...base,
     label: "Disconnect",
     title: `Disconnect ${toolOf(use)}`,
-    // Events that wait still need the login.
-    fields: () =>
-      use.grant
+    fields: () => [
+      ...base.fields(),
+      // Events that wait still need the login.
+      ...(use.grant
         ? [
             {
               key: "remove_login",
@@ -37,20 +40,36 @@ export function disconnect(customer, use) {
               initial: String(!(use.messages > 0)),
             },
           ]
-        : [],
-    says: (form) =>
-      `This destination will receive no new events. ${
-        removes(form)
-          ? removal.says()
-          : `Waiting events are still delivered, and your settings${use.grant ? " and credentials" : ""} are kept.`
-      }`,
+        : []),
+    ],
+    says(form) {
+      if (removes(form) && drains(form))
+        return "Waiting events cannot be delivered without the credentials. Untick one of the two.";
+      const waiting = drains(form)
+        ? "Waiting events are still delivered."
+        : "Waiting events are kept, but not delivered unless you reconnect it.";
+      const kept = `Your settings${use.grant ? ", credentials" : ""} and chosen events are kept.`;
+      return `This destination will receive no new events. ${waiting} ${removes(form) ? removal.says() : kept}`;
+    },
+    ready: (form) => !(removes(form) && drains(form)),
     async make(form, options) {
-      for (const change of removes(form) ? [base, removal] : [base])
-        await call(change.method, change.request(), options);
+      await submit(base.method, base.request(form), form, options);
+      const known = { seen: form.known.seen.slice(1) };
+      if (removes(form)) await submit(removal.method, removal.request(), { known }, options);
     },
     did: (_, form) => `It is disconnected.${removes(form) ? ` ${removal.did()}` : ""}`,
   };
 }
+
+export const deleteEndpoint = (customer, use) => ({
+  ...tenants.deleteEndpoint({ destination: use.destination, tenant: use.tenant }),
+  label: "Delete",
+  title: `Delete ${titleOf(customer, use)}`,
+  leadsTo: "#/",
+  says: (_, { messages, dead_letters: failed }) =>
+    `This deletes its ${use.has_own_url ? "URL, signing secret, " : ""}credentials and chosen events, with ${plural(messages, "waiting event")} and ${plural(failed, "failed event")}. It cannot be undone.`,
+  did: () => "It is deleted.",
+});
 
 function labelOf(key, use) {
   const need = needsOf(use).find(
@@ -69,6 +88,7 @@ function labelOf(key, use) {
 export const edit = (subject) => ({
   ...tenants.edit(subject),
   wide: false,
+  asks: undefined, // only an operator decides that a customer's events use the shared URL or credentials
   async load(typed, options) {
     const [known, tools] = await Promise.all([
       tenants.edit(subject).load(typed, options),
@@ -81,8 +101,9 @@ export const edit = (subject) => ({
   },
   fields(typed, known) {
     const own = known.values.consent_categories;
+    const { use, values } = atTypedOrigin(typed, known);
     return [
-      ...customersFields(tenants.edit(subject).fields(typed, known), known.use, known.values),
+      ...customersFields(tenants.edit(subject).fields(typed, known), use, values),
       ...(known.categories.length || own ? [consentField(known.categories, own)] : []),
     ];
   },
@@ -98,7 +119,7 @@ export const edit = (subject) => ({
         ? "No waiting event is deleted."
         : "The change also applies to waiting events.";
     if (!parts.length) return "No changes yet.";
-    return html`${backlogNotice(form, tried)}${warningNotices(tried.setting_warnings)}This ${visible(parts.join(", "))}. ${waiting}`;
+    return html`${originNotice(form, tried, form.known.use)}${backlogNotice(form, tried)}${warningNotices(tried.setting_warnings)}This ${visible(parts.join(", "))}. ${waiting}`;
   },
   did: (answer, form) =>
     html`<p>Saved.</p>${signingSecrets(answer)}${form.changed()["http.aws.role_arn"] && html`<${ExternalId} subject=${subject} />`}`,

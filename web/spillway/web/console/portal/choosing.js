@@ -1,10 +1,12 @@
 // Lets a customer tick the events that a tool gets; see ../changes/dialog.js.
 import { viewer } from "../access.js";
-import { backlogNotice, keepField, keeps, saving } from "../changes/backlog.js";
+import { backlogNotice, backlogOptions, deleteField, saving } from "../changes/backlog.js";
+import { seeing } from "../changes/conditions.js";
 import { dryRun } from "../changes/dialog.js";
+import { seeingSubscription } from "../changes/subscriptions.js";
 import { html } from "../ui.js";
 import { plural, visible } from "../words.js";
-import { choiceOf, sentNames } from "./tools.js";
+import { sentNames } from "./tools.js";
 import { warningNotices } from "./warnings.js";
 
 const linesOf = (text = "") => text.split("\n").filter(Boolean);
@@ -69,11 +71,14 @@ export function choose(customer, use) {
       return (await dryRun.call(this, form, options)).changes[0];
     },
     async load(_, options) {
-      const [sent, choice] = await Promise.all([
+      const [sent, { seen }] = await Promise.all([
         sentNames(customer, use, options),
-        choiceOf(customer, use, options),
+        (use.source ? seeingSubscription(use) : seeing(use))(_, options),
       ]);
-      return { sent, ...choice };
+      const [{ stored }] = seen;
+      const { events = [], filter = "" } =
+        (use.source ? stored?.subscriptions[target] : stored) ?? {};
+      return { sent, seen, events, filter };
     },
     fields: (_, { sent, events, filter }) => [
       ...tickFields(sent, events),
@@ -84,7 +89,7 @@ export function choose(customer, use) {
         folded: "More options",
         help: 'Events must also match this CEL expression, such as `headers.type == "track"`',
       },
-      ...(use.source ? [] : [keepField()]),
+      ...(use.source ? [] : [deleteField()]),
     ],
     request(form, tried) {
       const { values } = form;
@@ -104,7 +109,7 @@ export function choose(customer, use) {
             destination: use.destination,
             tenants: [{ name: use.tenant, ...choice }],
             update_mask: Object.keys(choice),
-            later_events_only: keeps(form, tried) || undefined,
+            ...backlogOptions(form, tried),
           };
     },
     says(form, tried) {

@@ -1,10 +1,20 @@
 // Connects a tool, and calls it connected only once a test event has arrived; see ../changes/dialog.js.
 import { viewer } from "../access.js";
 import { call, refresh, useCall } from "../api.js";
-import { LISTS, withRules } from "../changes/hiding.js";
+import { changeButton } from "../changes/dialog.js";
+import { LISTS } from "../changes/hiding.js";
 import { listsEvents } from "../changes/needs.js";
-import { tenantOf } from "../changes/settings.js";
-import { rulesIn, subscribe } from "../changes/subscriptions.js";
+import { atTypedOrigin } from "../changes/origins.js";
+import {
+  endpointIn,
+  endpointOf,
+  lacking,
+  save,
+  subscribe,
+  targetOf,
+} from "../changes/subscriptions.js";
+import { customerOf, rotate } from "../changes/tenants.js";
+import { isConnection } from "../connections.js";
 import {
   attemptReason,
   failedAtRelay,
@@ -17,11 +27,12 @@ import { inWords } from "../labels.js";
 import { Copyable, loaded } from "../parts.js";
 import { told } from "../trouble.js";
 import { html, useLayoutEffect, useState } from "../ui.js";
-import { visible } from "../words.js";
+import { plural, visible } from "../words.js";
 import { tickFields, tickedIn } from "./choosing.js";
 import { customersFields, lacksLogin, logsIn, needsOf } from "./forms.js";
 import { accountFields, grantNotices, whichLogin } from "./grants.js";
 import { forgetResult, logIn, resultOf } from "./login.js";
+import { originNotice } from "./origins.js";
 import { Sends } from "./sends.js";
 import { sentNames } from "./tools.js";
 import { warningNotices } from "./warnings.js";
@@ -98,8 +109,14 @@ export const signingSecrets = (answer) =>
   );
 
 /** Opens the window of a login. Also notes the tenant's login as it is `before`, as that window may be unable to report. */
-const beginLogin = (use, { account }, source) => ({
-  ...logIn({ destination: use.destination, tenant: use.tenant, account, source }),
+const beginLogin = (use, { account }, subscription) => ({
+  ...logIn({
+    destination: use.destination,
+    tenant: use.tenant,
+    account,
+    granted: use.grant?.create_time,
+    subscription,
+  }),
   before: use,
 });
 
@@ -135,7 +152,13 @@ function Saved({ customer, subject, answer, login }) {
     tenant: customer,
     destinations: [subject.destination],
   });
-  const secrets = signingSecrets(answer);
+  const secrets = answer?.lostSecret
+    ? html`
+      <div class="notice warn">
+        Your first attempt was saved, but its response with the signing secret was lost. Rotate the secret to get one.
+        <div class="row">${changeButton(rotate(subject))}</div>
+      </div>`
+    : signingSecrets(answer);
   function show({ destinations }) {
     const use = destinations.find((one) => one.tenant === subject.tenant);
     if (!use) return html`<p>There is no such destination.</p>`;
@@ -153,35 +176,28 @@ function Saved({ customer, subject, answer, login }) {
   return html`${secrets}${loaded(described, show)}`;
 }
 
-/** `given` is an entry of DescribeTenant. */
+/** Connects the endpoint in `given`, an entry of DescribeTenant. If that has no `tenant`, it adds an endpoint. */
 export function connect(customer, given) {
   const base = subscribe(customer, given);
-  const tenantIn = ({ endpoint }) => (endpoint > 1 ? `${customer}#${endpoint}` : customer);
-  const useIn = ({ uses: [first] = [] }, values) =>
-    first &&
-    (first.tenant === tenantIn(values)
-      ? first
-      : {
-          ...first,
-          tenant: tenantIn(values),
-          source: "",
-          subscribed: false, // a further endpoint has nothing of the first
-          setup: first.setup && {
-            ...first.setup,
-            needs: needsOf(first).map((one) => ({ ...one, given: false, value: "" })),
-          },
-        });
-  const chosen = (known, values) =>
-    known.uses?.find((one) => one.tenant === tenantIn(values)) ?? useIn(known, values);
+  const label = given.tenant && isConnection(given) && !lacksLogin(given) ? "Reconnect" : "Connect";
   const asksLogin = (use, values) => lacksLogin(use) || values.new_login === "true";
+  function choiceIn(form) {
+    const { use, subscription } = endpointOf(form);
+    const isChosen = ["events", "further"].some((key) => key in form.changed(key));
+    return {
+      events: isChosen ? tickedIn(form.values) : undefined,
+      // The login's window switches the subscription on, so that no event waits for a login that never comes.
+      disabled: asksLogin(use, form.values) && (subscription?.disabled ?? true),
+    };
+  }
   return {
     ...base,
-    label: "Connect",
-    title: `Connect ${toolOf(given)}`,
-    verbOf: ({ known, values }) =>
-      known && asksLogin(chosen(known, values), values)
-        ? `Connect with ${toolOf(known.use)}`
-        : "Connect",
+    label,
+    title: `${label} ${toolOf(given)}`,
+    verbOf: (form) =>
+      form.known && asksLogin(endpointOf(form).use, form.values)
+        ? `Connect with ${toolOf(form.known.use)}`
+        : label,
     about: ({ known: { use } }) =>
       use &&
       html`
@@ -189,70 +205,63 @@ export function connect(customer, given) {
       <${Sends} use=${use} folded />`,
     async load(typed, options) {
       const known = await base.load(typed, options);
-      return {
-        ...known,
-        sent: known.use ? await sentNames(customer, known.use, options) : [],
-      };
+      return { ...known, names: await sentNames(customer, known.use, options) };
     },
     fields(typed, known) {
       const [, ...fields] = base.fields(typed, known);
-      if (!known.use) return [];
-      const use = chosen(known, {
-        endpoint: typed.endpoint ?? fields.find((one) => one.key === "endpoint")?.initial,
-      });
+      const endpoint = endpointIn(known, typed.source ?? (given.source || given.offered_by));
+      if (endpoint.isFull) return fields;
+      const { use } = atTypedOrigin(typed, endpoint);
       const own = customersFields(fields, use);
       const url = fields.some((one) => one.key === "http.url" && one.required);
+      const chosen = endpoint.subscription?.events ?? [];
       return [
         ...own.map((one) => (one.key === "http.url" && url ? { ...one, required: true } : one)),
         ...(use.login === "LOGIN_STATUS_GIVEN"
           ? [{ key: "new_login", kind: "switch", label: "Log in with another account" }]
           : []),
         ...(asksLogin(use, typed) ? accountFields(use) : []),
-        ...(use.source || listsEvents(use) ? [] : tickFields(known.sent, [], "Choose events")),
+        ...(listsEvents(use) ? [] : tickFields(known.names, chosen, "Choose events")),
         ...fields.filter((one) => one.key in LISTS),
       ];
     },
-    request(form) {
-      const use = chosen(form.known, form.values);
-      // The login's window switches the subscription on, so that no event waits for a login that never comes.
-      const disabled = asksLogin(use, form.values) && !use.subscribed;
-      const subscription = withRules(
-        { ...tenantOf(form.changed("http.")), events: tickedIn(form.values), disabled },
-        rulesIn(customer, form),
-      );
-      return {
-        destination: form.values.source ?? (given.source || given.offered_by),
-        tenants: [
-          {
-            name: customer,
-            subscriptions: { [use.destination + use.tenant.slice(customer.length)]: subscription },
-          },
-        ],
-      };
-    },
+    check: (form, options) => save(form, choiceIn(form), true, options),
     async make(form, options) {
-      const [request, use] = [this.request(form), chosen(form.known, form.values)];
-      const subject = { destination: use.destination, tenant: use.tenant };
-      const login = asksLogin(use, form.values)
-        ? beginLogin(use, form.values, request.destination)
-        : undefined;
-      return { subject, login, answer: await call(this.method, request, options) };
+      const [{ source, use, seen, subscription }, choice] = [endpointOf(form), choiceIn(form)];
+      const events = choice.events ?? subscription?.events ?? [];
+      const logInTo = (one) =>
+        beginLogin(
+          one,
+          form.values,
+          choice.disabled
+            ? { source, customer: customerOf(one), target: targetOf(one), events }
+            : undefined,
+        );
+      const needsLogin = asksLogin(use, form.values);
+      // Browsers open a window only right after a click. But the name of one of several new endpoints is not known before the response.
+      const early = needsLogin && (seen || !use.url_per_tenant) && logInTo(use);
+      const answer = await save(form, choice, false, options);
+      const login = needsLogin && (early || logInTo({ ...use, tenant: answer.tenant }));
+      return { subject: { destination: use.destination, tenant: answer.tenant }, login, answer };
     },
-    says({ known, values }, { changes: [tried] }) {
-      const use = chosen(known, values);
-      const empty =
-        use.has_settings || needsOf(use).length
-          ? []
-          : use.value_names.filter((one) => !values[`http.values.${one}`]);
+    says(form, { changes: [tried] }) {
+      const [{ use, seen, subscription }, { values }] = [endpointOf(form), form];
+      const empty = needsOf(use).length ? [] : lacking(form);
+      const events = choiceIn(form).events ?? subscription?.events ?? [];
+      const which =
+        events.length || subscription?.filter ? "the events that you have chosen" : "your events";
       return html`
+        ${originNotice(form, tried, use)}
         ${warningNotices(tried.setting_warnings)}
         ${empty.length > 0 && html`<p class="notice warn">Deliveries may fail without the ${empty.map(inWords).join(" and ")}.</p>`}
         ${
           asksLogin(use, values)
             ? `A window opens, in which you log in to ${toolOf(use)} and allow access.`
-            : `From now on, your events also go to ${toolOf(use)}.`
+            : `From now on, ${which} also go to ${toolOf(use)}.`
         }
-        ${use.login === "LOGIN_STATUS_GIVEN" && !asksLogin(use, values) && ` They are sent to the account ${whichLogin(use)}.`}
+        ${seen && use.messages > 0 && ` It also gets ${plural(use.messages, "waiting event")}.`}
+        ${seen && " Settings that you do not change here are kept."}
+        ${use.login === "LOGIN_STATUS_GIVEN" && !asksLogin(use, values) && ` Events are sent to the account ${whichLogin(use)}.`}
         ${(needsOf(use).length > 0 || logsIn(use)) && " A test event checks the connection."}`;
     },
     did: (done) => html`<${Saved} customer=${customer} ...${done} />`,

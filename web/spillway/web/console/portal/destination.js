@@ -5,6 +5,7 @@ import { skipEvent } from "../changes/deliveries.js";
 import { changeButton } from "../changes/dialog.js";
 import { listsEvents, needLabel } from "../changes/needs.js";
 import { textsOf } from "../changes/settings.js";
+import { isConnection, isDraining, isOff } from "../connections.js";
 import { reasonOf } from "../customer_text.js";
 import { Deliveries } from "../deliveries.js";
 import { Funnel } from "../funnel.js";
@@ -28,10 +29,12 @@ import { editConnection } from "./warehouse_changes.js";
 import { warningNotices } from "./warnings.js";
 import { stateOf, titleOf, untold, untoldHold } from "./words.js";
 
-const WORDS = {
+/** Nothing is sent again to an endpoint that is disconnected. */
+const wordsOf = (use) => ({
   noun: "failed event",
-  actions: (subject, selection) => changeButton(changes.putBack(subject, selection)),
-};
+  reason: (text) => reasonOf(text, use),
+  actions: (subject, selection) => changeButton(!isOff(use) && changes.putBack(subject, selection)),
+});
 const FAILURES = 200; // in which the events that hold up users are looked for
 
 export const HOME = html`<a href="#/">Destinations</a>`;
@@ -55,7 +58,7 @@ export const Log = ({ children, uses, ...scope }) => html`
 /** Returns the change without which an entry of DescribeTenant cannot deliver, if there is one. */
 export function nextStep(customer, use) {
   if (use.warehouse) return use.missing.length > 0 && editConnection(use);
-  if (use.offered_by && !use.subscribed) return connect(customer, use);
+  if (isOff(use)) return connect(customer, use);
   if (lacksLogin(use)) return authorize(customer, use);
   return (
     use.missing.length > 0 && {
@@ -128,9 +131,10 @@ function Details({ customer, subject, use }) {
   const [tone, word, more] = stateOf(use, lately);
   const hold = untoldHold(use, more);
   const step = nextStep(customer, use);
-  const turning =
-    (use.disabled || (!use.offered_by && use.has_settings)) && changes.turn(subject, use.disabled);
-  const active = use.subscribed || !use.offered_by;
+  const active = !isOff(use);
+  const turning = active
+    ? (use.disabled || (!use.offered_by && use.has_settings)) && changes.turn(subject, use.disabled)
+    : isDraining(use) && changes.turn(subject, false);
   // Version 0.6.0 let customers fill in two lists, and they must still be able to clear the second.
   const choosing =
     listsEvents(use) && !lately.data?.choice.events.length
@@ -155,7 +159,7 @@ function Details({ customer, subject, use }) {
       <${HeldUp} subject=${subject} use=${use} stuck=${lately.data.stuck} more=${lately.data.moreStuck} />`
     }
     ${
-      (active || use.has_settings) &&
+      isConnection(use) &&
       html`
       <${Section} title="Settings">
         <${Settings} subject=${subject} use=${use} choice=${lately.data?.choice} />
@@ -169,6 +173,7 @@ function Details({ customer, subject, use }) {
             use.grant && removeLogin(use),
             turning,
             use.subscribed && changes.disconnect(customer, use),
+            !active && changes.deleteEndpoint(customer, use),
           ].map(changeButton)}
         </div>
       <//>`
@@ -179,12 +184,12 @@ function Details({ customer, subject, use }) {
       html`
       <section>
         <h2>Failed events</h2>
-        <${Letters} subject=${subject} words=${{ ...WORDS, reason: (text) => reasonOf(text, use) }} />
+        <${Letters} subject=${subject} words=${wordsOf(use)} />
       </section>`
     }
     <${Funnel} subject=${subject} />
     <${Log} ...${subject} uses=${[use]} titles=${{ [use.destination]: use.setup?.title }}>
-      ${changeButton(use.keeps_delivered && changes.replay(subject))}
+      ${changeButton(active && use.keeps_delivered && changes.replay(subject))}
     <//>
     ${use.http && html`<${Folded} title="Last requests and responses"><${Requests} subject=${subject} /><//>`}
     <${History} request=${{ destinations: [subject.destination], tenant: subject.tenant, exact_tenant: true }} />`;
@@ -203,7 +208,7 @@ export function Destination({ customer, catalogue, query }) {
   return html`
     <${Heading} title=${titleOf(customer, use ?? subject)} lead=${visible(use?.setup?.description ?? "")} above=${[HOME]}
       icon=${html`<${Icon} ...${toolNamed(catalogue, subject.destination)} />`}>
-      ${use?.http && !use.missing.length && !lacksLogin(use) && changeButton(use.warehouse ? testConnection(use) : changes.test(subject, use))}
+      ${use?.http && !isOff(use) && !use.missing.length && !lacksLogin(use) && changeButton(use.warehouse ? testConnection(use) : changes.test(subject, use))}
     <//>
     ${loaded(described, () =>
       use

@@ -1,6 +1,7 @@
 // Shows a customer one of its events: its content, and what became of it in each destination.
-import { refresh } from "../api.js";
+import { refresh, useCall } from "../api.js";
 import { changeButton } from "../changes/dialog.js";
+import { isOff } from "../connections.js";
 import { reasonOf } from "../customer_text.js";
 import {
   Finding,
@@ -42,11 +43,24 @@ function Copy({ customer, id, copy, tool }) {
       : html`<a href=${href("show", owner)}>${titleOf(customer, { ...owner, setup: { title: tool } })}</a>`;
   const reason = copy.reason || delivery?.reason;
   const onlyFailures = fate === "delivered" && copy.attempts.every((one) => one.failed); // few successes are kept
+  const described = useCall(
+    "DescribeTenant",
+    { tenant: customer, destinations: [destination] },
+    { live: false },
+  ).data;
+  // Nothing is sent again to an endpoint that is disconnected or deleted.
+  const use = described?.destinations.find((one) => one.tenant === tenant);
+  const resending =
+    use &&
+    !isOff(use) &&
+    (fate === "dead_letter"
+      ? putBack(owner, { only: { shard, sequence } })
+      : copy.kept && sendAgain({ ...owner, key }, id));
   return html`
     <section>
       <div class="heading">
         <h2>${title} ${fateBadge(copy)} ${copy.replayed && badge("", "sent again")}</h2>
-        ${changeButton(fate === "dead_letter" ? putBack(owner, { only: { shard, sequence } }) : copy.kept && sendAgain({ ...owner, key }, id))}
+        ${changeButton(resending)}
       </div>
       ${facts({
         Reason: copy.explanation

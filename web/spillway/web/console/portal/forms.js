@@ -158,7 +158,7 @@ export function customersFields(fields, use, stored = {}) {
     if (key === "filter") return !needs.length || initial;
     return (
       key in LABELS ||
-      ["endpoint", "keep_waiting"].includes(key) ||
+      ["move_credentials", "delete_waiting"].includes(key) ||
       (label && key.startsWith("http.values."))
     );
   }
@@ -169,10 +169,12 @@ export function customersFields(fields, use, stored = {}) {
     help: HELP[field.key] ?? field.help,
   }));
   const first = (field) =>
-    ["source", "endpoint", "http.url", "http.description"].includes(field.key);
+    ["source", "http.url", "move_credentials", "http.description"].includes(field.key);
   const isList = (field) => field.key === `http.${EVENT_LIST}`; // it may be long, so it comes after what the login needs
   return [
-    ...plain.filter(first),
+    ...plain
+      .filter(first)
+      .sort((a, b) => (a.key === "http.description") - (b.key === "http.description")),
     ...declared.filter((one) => !isList(one)),
     ...declared.filter(isList),
     ...plain.filter((one) => !first(one)),

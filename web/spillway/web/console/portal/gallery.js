@@ -1,5 +1,6 @@
 // Shows the destinations that a customer can add, with a card for each.
 import { changeButton } from "../changes/dialog.js";
+import { isOff } from "../connections.js";
 import { Choices, Empty, Heading, SearchBox, badge, href, matches } from "../parts.js";
 import { html, useState } from "../ui.js";
 import { name, plural, visible } from "../words.js";
@@ -12,25 +13,22 @@ import { editConnection } from "./warehouse_changes.js";
 const SEARCH_FROM = 7; // fewer cards are taken in at a glance
 const [ALL, OTHER] = ["All", "Other"];
 
-const isAdded = (use) => (use.warehouse ? !use.missing.length : use.subscribed || !use.offered_by);
+const isAdded = (use) => (use.warehouse ? !use.missing.length : !isOff(use));
 
 /** Returns the change that adds a destination, or adds it again. `uses` are its entries of DescribeTenant. */
 function adding(customer, { name: destination, title, sources, warehouse }, uses) {
   const added = uses.filter(isAdded);
-  const use = { destination, tenant: customer, offered_by: sources[0], setup: { title } };
-  if (warehouse) return !added.length && editConnection({ ...use, warehouse, missing: ["url"] });
+  const use = { destination, offered_by: sources[0], setup: { title } };
+  if (warehouse)
+    return (
+      !added.length && editConnection({ ...use, tenant: customer, warehouse, missing: ["url"] })
+    );
   if (!sources.length) return undefined;
-  if (!added.length) return connect(customer, use);
 
-  const count = added[0].url_per_tenant ? added[0].endpoints_max : 0;
-  const endpoints = Array.from({ length: count }, (_, i) => customer + (i ? `#${i + 1}` : ""));
-  const firstNotIn = (taken) =>
-    endpoints.find((tenant) => !taken.some((one) => one.tenant === tenant));
-  // A disconnected endpoint keeps its receiver's secret, headers and waiting events, which another receiver should not get.
-  const free =
-    firstNotIn(uses.filter((one) => isAdded(one) || one.has_settings)) ?? firstNotIn(added);
-  if (!free && sources.length === 1) return undefined;
-  return { ...connect(customer, { ...use, tenant: free ?? customer }), label: "Add another" };
+  const hasRoom = !uses.length || (uses[0].url_per_tenant && uses.length < uses[0].endpoints_max);
+  if (!hasRoom && uses.some(isOff)) return connect(customer, uses.find(isOff));
+  if (!hasRoom && sources.length === 1) return undefined;
+  return { ...connect(customer, use), label: added.length ? "Add another" : "Connect" };
 }
 
 function Card({ customer, tool, uses }) {

@@ -1,5 +1,6 @@
 // Describes the access that a customer has granted by OAuth, asks for its account, and removes it. `use` is an entry of DescribeTenant.
 import { viewer } from "../access.js";
+import { seeing } from "../changes/conditions.js";
 import { html } from "../ui.js";
 import { plural, time, visible } from "../words.js";
 
@@ -54,6 +55,7 @@ export function removeLogin({ destination, tenant, messages }) {
     allowed: viewer.access.may("manage", { destination, tenant }),
     method: "PatchTenants",
     final: true,
+    load: seeing({ destination, tenant }),
     request: () => ({ destination, tenants: [{ name: tenant }], update_mask: ["http.oauth2"] }),
     says: () =>
       `We delete the stored credentials, so nothing more is sent to that account.${waiting}`,

@@ -1,6 +1,7 @@
 // Lets a customer drop or hash fields for one of its destinations; see ../changes/dialog.js.
 import { viewer } from "../access.js";
-import { call, token } from "../api.js";
+import { token } from "../api.js";
+import { see } from "../changes/conditions.js";
 import { dryRun } from "../changes/dialog.js";
 import { COMMON_PATHS, LISTS, linesOf, operatorPaths, pathsControl } from "../changes/hiding.js";
 import { html } from "../ui.js";
@@ -61,8 +62,8 @@ export function hideFields(use, payload) {
     allowed: viewer.access.may("manage", subject),
     method: "PatchTenants",
     async load(_, options) {
-      const { tenant } = await call("GetTenant", subject, options);
-      return { ...tenant, suggestions: suggestionsFor(payload) };
+      const own = await see(subject, options);
+      return { seen: [own], http: own.stored?.http, suggestions: suggestionsFor(payload) };
     },
     fields: (_, { http, suggestions }) =>
       Object.entries(LISTS).map(([list, { label, help }]) => {
@@ -81,7 +82,7 @@ export function hideFields(use, payload) {
       const http = Object.fromEntries(lists.map((list) => [list, pathsOf(form, list)]));
       return {
         destination: use.destination,
-        tenants: [{ name: use.tenant, etag: form.known.etag, http }],
+        tenants: [{ name: use.tenant, http }],
         update_mask: lists.map((list) => `http.${list}`),
       };
     },

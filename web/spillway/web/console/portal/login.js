@@ -12,12 +12,13 @@ const results = new Map(); // by the id of a login; a report may come before its
 let listening;
 
 /**
- * Call it in the handler of a click. With `source`, the tenant is also subscribed on that route. Returns the `id` of the login, the `url`
- * of its window, and whether that has `opened` for certain.
+ * Call it in the handler of a click. `granted` is when the login that it replaces was given. A `subscription` has the `source`,
+ * `customer`, `target` and `events` of one that is switched on afterwards. Returns the `id` of the login, the `url` of its window, and
+ * whether that has `opened` for certain.
  */
-export function logIn({ destination, tenant, source, account }) {
+export function logIn({ destination, tenant, account, granted, subscription }) {
   const id = crypto.getRandomValues(new Uint32Array(2)).join("-");
-  const url = `${CALLBACK}#${encodeURIComponent(JSON.stringify({ id, destination, tenant, source, account, token: token.get() }))}`;
+  const url = `${CALLBACK}#${encodeURIComponent(JSON.stringify({ id, destination, tenant, account, granted, subscription, token: token.get() }))}`;
   listening ??= listen();
   return { id, url, opened: Boolean(open(url, "_blank", "popup,width=640,height=760")) };
 }

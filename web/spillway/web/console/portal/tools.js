@@ -1,6 +1,7 @@
 // Finds the tools that a link covers, and what has lately become of a customer's events in one of them.
 import { call, filling, token, tooOld, useCall } from "../api.js";
 import { offers } from "../changes/subscriptions.js";
+import { isConnection } from "../connections.js";
 import { countsOf, warningsOf } from "../drops.js";
 import { loaded } from "../parts.js";
 import { html } from "../ui.js";
@@ -62,7 +63,7 @@ export function WithUses({ customer, catalogue, show }) {
   const { data: tools, error } = catalogue;
   return html`
     ${loaded(catalogue, () => null)}
-    ${(tools || error) && loaded(described, ({ destinations }) => show(inTools(destinations, tools), tools ?? []))}`;
+    ${(tools || error) && loaded(described, ({ destinations }) => show(inTools(destinations, tools).filter(isConnection), tools ?? []))}`;
 }
 
 export const titlesOf = (tools = []) =>
@@ -81,7 +82,7 @@ export async function sentNames(customer, use, options) {
 }
 
 /** Returns the `events` and the `filter` that choose a tool's events: those of its subscription, or without one those of its tenant. */
-export async function choiceOf(customer, use, options) {
+async function choiceOf(customer, use, options) {
   const subject = use.source
     ? { destination: use.source, tenant: customer }
     : { destination: use.destination, tenant: use.tenant };

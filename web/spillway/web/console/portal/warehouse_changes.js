@@ -1,6 +1,6 @@
 // Has the changes that a customer can make to its warehouse; see ../changes/dialog.js.
-import { call } from "../api.js";
 import { TestResult, beginTest, subjectOf, testConnection } from "../changes/connection_test.js";
+import { submit } from "../changes/dialog.js";
 import { newRuleFields, newRules, withRules } from "../changes/hiding.js";
 import { offerAfter } from "../changes/reload.js";
 import * as tenants from "../changes/tenants.js";
@@ -8,6 +8,7 @@ import { told } from "../trouble.js";
 import { html } from "../ui.js";
 import * as changes from "./changes.js";
 import { choose } from "./choosing.js";
+import { originNotice } from "./origins.js";
 import { warningNotices } from "./warnings.js";
 import { toolOf } from "./words.js";
 
@@ -42,7 +43,9 @@ export function editConnection(use) {
     fields(typed, known) {
       const fields = base
         .fields(typed, known)
-        .filter(({ key }) => /^(http\.(url$|values\.)|consent_categories$)/.test(key));
+        .filter(({ key }) =>
+          /^(http\.(url$|values\.)|consent_categories$|move_credentials$)/.test(key),
+        );
       return [
         ...fields,
         // The first sync loads the whole history, and a later rule does not change those rows.
@@ -62,12 +65,14 @@ export function editConnection(use) {
       if (!Object.keys(form.changed()).length) return "No changes yet.";
       if (isNew)
         return html`${warningNotices(tried.setting_warnings)}Your events will be loaded into this warehouse from the next sync on. Fields that you hide later stay in the rows that are already loaded.`;
-      return SINCE in form.changed()
-        ? "The next sync loads your history again from the new start. No row is duplicated."
-        : "The next sync uses the new settings.";
+      const effect =
+        SINCE in form.changed()
+          ? "The next sync loads your history again from the new start. No row is duplicated."
+          : "The next sync uses the new settings.";
+      return html`${originNotice(form, tried, form.known.use)}${effect}`;
     },
     async make(form, options) {
-      const saved = await call(this.method, this.request(form), options);
+      const saved = await submit(this.method, this.request(form), form, options);
       // The settings are saved even if the test cannot begin.
       const test = tests ? await beginTest(use, options).catch((error) => ({ error })) : {};
       return { ...test, saved };
@@ -84,7 +89,8 @@ export function chooseEvents(customer, use) {
   const base = choose(customer, use);
   return {
     ...base,
-    fields: (typed, known) => base.fields(typed, known).filter((one) => one.key !== "keep_waiting"),
+    fields: (typed, known) =>
+      base.fields(typed, known).filter((one) => one.key !== "delete_waiting"),
     did: (saved) => html`<p>Saved.</p>${offerAfter(use, saved)}`,
   };
 }

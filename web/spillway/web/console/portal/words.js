@@ -1,9 +1,11 @@
 // Describes the state of a destination to its customer. The sentences of nodes speak of things that only operators know.
 import { listsEvents } from "../changes/needs.js";
+import { isConnection, isDraining, isOff } from "../connections.js";
 import { isRelayOutage, missingSentence, reasonOf } from "../customer_text.js";
 import { lastFailed } from "../requests.js";
 import { VIOLATES, violationsIn } from "../violation_words.js";
 import { lastWord, name, time, visible } from "../words.js";
+import { lacksLogin } from "./forms.js";
 import { endWords } from "./grants.js";
 import { warehouseState } from "../syncs.js";
 import { isTest } from "./tools.js";
@@ -105,6 +107,22 @@ function idle(use, { skipped, arrived, tested, recovered, warnings, choice }) {
     : ["", "no events yet", "Send a test event to check the settings."];
 }
 
+function switchedOff(use) {
+  if (!isConnection(use) || (lacksLogin(use) && !(use.messages > 0)))
+    return ["", "not connected", ""];
+  if (isDraining(use))
+    return [
+      "warn",
+      "disconnected",
+      "It gets no new events. Those that were waiting are still being delivered.",
+    ];
+  return [
+    "",
+    "disconnected",
+    "Nothing is sent to it. Its settings and any waiting events are kept.",
+  ];
+}
+
 /** Returns the sentence about held events, if that of the state is about a more urgent problem. */
 export function untoldHold({ explanation }, told) {
   const sentence = explanation?.hold && held(explanation.hold)[2];
@@ -127,13 +145,13 @@ export function stateOf(use, { data: lately, error }) {
   }
   if (use.paused || use.destination_paused)
     return ["warn", "paused", "We have paused these deliveries. Your events are kept."];
+  if (isOff(use)) return switchedOff(use);
   if (use.disabled)
     return [
       "warn",
       "disabled",
       use.disabled_reason ? "This destination was disabled because its requests kept failing." : "",
     ];
-  if (use.offered_by && !use.subscribed && !(use.messages > 0)) return ["", "not connected", ""];
   if (use.login === "LOGIN_STATUS_ENDED")
     return [
       "bad",
