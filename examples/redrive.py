@@ -39,9 +39,7 @@ async def main(address: str) -> None:
 
         # Once the bug is fixed, dead letters go back ahead of what came later. The rate limits the
         # load on the handlers.
-        async for progress in client.admin.redrive_dead_letters(
-            NAME, messages_per_second=1000, whole_destination=True
-        ):
+        async for progress in client.admin.redrive_dead_letters(NAME, messages_per_second=1000):
             if progress.done:
                 print(f"put back: {progress.redriven}")
 

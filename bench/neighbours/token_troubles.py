@@ -218,9 +218,7 @@ KINDS: dict[str, Callable[[int], tuple[str, Any]]] = {
     ),
     "redrives": lambda _: (
         "RedriveDeadLetters",
-        pb.RedriveDeadLettersRequest(
-            destination=PAST, tenant=TENANT, messages_per_second=100_000, whole_tenant=True
-        ),
+        pb.RedriveDeadLettersRequest(destination=PAST, tenant=TENANT, messages_per_second=100_000),
     ),
     "replays": lambda _: ("ReplayMessages", ReplayMessagesRequest(destination=PAST, tenant=TENANT)),
     "dry-runs": lambda _: (

@@ -4551,15 +4551,9 @@ type RedriveDeadLettersRequest struct {
 	// If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
 	// level 9. An earlier node ignores the field and selects all, so check the level first, with
 	// GetCaller. Since 0.9.0.
-	Reason *string `protobuf:"bytes,7,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
-	// Confirms that the call covers a whole tenant. Required with `tenant`, unless `key`, `only` or
-	// `validate_only` is set. Since 0.9.0.
-	WholeTenant bool `protobuf:"varint,8,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
-	// Confirms that the call covers all tenants. Required without `tenant`, unless `only` or
-	// `validate_only` is set. Since 0.9.0.
-	WholeDestination bool `protobuf:"varint,9,opt,name=whole_destination,json=wholeDestination,proto3" json:"whole_destination,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	Reason        *string `protobuf:"bytes,7,opt,name=reason,proto3,oneof" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RedriveDeadLettersRequest) Reset() {
@@ -4639,20 +4633,6 @@ func (x *RedriveDeadLettersRequest) GetReason() string {
 		return *x.Reason
 	}
 	return ""
-}
-
-func (x *RedriveDeadLettersRequest) GetWholeTenant() bool {
-	if x != nil {
-		return x.WholeTenant
-	}
-	return false
-}
-
-func (x *RedriveDeadLettersRequest) GetWholeDestination() bool {
-	if x != nil {
-		return x.WholeDestination
-	}
-	return false
 }
 
 // Response of RedriveDeadLetters.
@@ -11629,7 +11609,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x05shard\x18\x01 \x01(\rR\x05shard\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x06R\bsequence\"=\n" +
 	"\x18PurgeDeadLettersResponse\x12!\n" +
-	"\fdead_letters\x18\x01 \x01(\x04R\vdeadLetters\"\x80\x03\n" +
+	"\fdead_letters\x18\x01 \x01(\x04R\vdeadLetters\"\xb0\x02\n" +
 	"\x19RedriveDeadLettersRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x1b\n" +
 	"\x06tenant\x18\x02 \x01(\tH\x00R\x06tenant\x88\x01\x01\x12\x15\n" +
@@ -11637,9 +11617,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x13messages_per_second\x18\x04 \x01(\x01R\x11messagesPerSecond\x12#\n" +
 	"\rvalidate_only\x18\x05 \x01(\bR\fvalidateOnly\x12-\n" +
 	"\x04only\x18\x06 \x01(\v2\x19.spillway.v1.DeadLetterIdR\x04only\x12\x1b\n" +
-	"\x06reason\x18\a \x01(\tH\x02R\x06reason\x88\x01\x01\x12!\n" +
-	"\fwhole_tenant\x18\b \x01(\bR\vwholeTenant\x12+\n" +
-	"\x11whole_destination\x18\t \x01(\bR\x10wholeDestinationB\t\n" +
+	"\x06reason\x18\a \x01(\tH\x02R\x06reason\x88\x01\x01B\t\n" +
 	"\a_tenantB\x06\n" +
 	"\x04_keyB\t\n" +
 	"\a_reason\"L\n" +

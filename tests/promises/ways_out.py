@@ -256,7 +256,7 @@ class Redrives(Requests):
         self.repeat()
 
     def repeat(self):
-        self.stage.call("RedriveDeadLetters", destination=self.name, whole_destination=True)
+        self.stage.call("RedriveDeadLetters", destination=self.name)
         self._drain()
 
 

@@ -313,7 +313,7 @@ def test_administrative_answers_fit_the_openapi_file_and_can_be_sent_back(server
         "RedriveDeadLetters",
         "PurgeMessages",
     ):
-        extent = {"whole_destination": True} if name.startswith(("Redrive", "Purge")) else {}
+        extent = {"whole_destination": True} if name.startswith("Purge") else {}
         check_against_openapi(f"/v1/admin/{name}", server.call(name, destination="admin", **extent))
     for name in (
         "ListDestinations",

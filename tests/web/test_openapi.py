@@ -45,7 +45,6 @@ CHOICES = {
         (
             "PurgeMessagesRequest",
             "PurgeDeadLettersRequest",
-            "RedriveDeadLettersRequest",
             "DeadLetterStuckQueuesRequest",
         ),
         EXTENTS,
@@ -257,7 +256,7 @@ def test_the_entries_of_lists_have_what_is_required(server):
         ("SummarizeDeadLetters", "groups", {}),
         ("ListTopTenants", "tenants", {}),
         ("Explain", "last_failure", {}),
-        ("RedriveDeadLetters", "done", {"whole_destination": True}),
+        ("RedriveDeadLetters", "done", {}),
     ):
         answer = server.call(call, destination="lists", **more)
         assert answer[entries], call

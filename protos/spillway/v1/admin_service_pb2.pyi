@@ -2734,8 +2734,6 @@ class RedriveDeadLettersRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     ONLY_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
-    WHOLE_TENANT_FIELD_NUMBER: _builtins.int
-    WHOLE_DESTINATION_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The destination's name."""
     tenant: _builtins.str
@@ -2750,14 +2748,6 @@ class RedriveDeadLettersRequest(_message.Message):
     """If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
     level 9. An earlier node ignores the field and selects all, so check the level first, with
     GetCaller. Since 0.9.0.
-    """
-    whole_tenant: _builtins.bool
-    """Confirms that the call covers a whole tenant. Required with `tenant`, unless `key`, `only` or
-    `validate_only` is set. Since 0.9.0.
-    """
-    whole_destination: _builtins.bool
-    """Confirms that the call covers all tenants. Required without `tenant`, unless `only` or
-    `validate_only` is set. Since 0.9.0.
     """
     @_builtins.property
     def only(self) -> Global___DeadLetterId:
@@ -2775,12 +2765,10 @@ class RedriveDeadLettersRequest(_message.Message):
         validate_only: _builtins.bool = ...,
         only: Global___DeadLetterId | None = ...,
         reason: _builtins.str | None = ...,
-        whole_tenant: _builtins.bool = ...,
-        whole_destination: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_reason", b"_reason", "_tenant", b"_tenant", "key", b"key", "only", b"only", "reason", b"reason", "tenant", b"tenant"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_reason", b"_reason", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "messages_per_second", b"messages_per_second", "only", b"only", "reason", b"reason", "tenant", b"tenant", "validate_only", b"validate_only", "whole_destination", b"whole_destination", "whole_tenant", b"whole_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "_reason", b"_reason", "_tenant", b"_tenant", "destination", b"destination", "key", b"key", "messages_per_second", b"messages_per_second", "only", b"only", "reason", b"reason", "tenant", b"tenant", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
     _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015

@@ -50,8 +50,7 @@ func main() {
 		fmt.Println("got", *got.Message.Text, got.Attempt, len(settled.JSON200.Errors))
 	}
 
-	all := true
-	lines := must(client.RedriveDeadLettersWithResponse(ctx, api.RedriveDeadLettersRequest{Destination: "orders", WholeDestination: &all}))
+	lines := must(client.RedriveDeadLettersWithResponse(ctx, api.RedriveDeadLettersRequest{Destination: "orders"}))
 	var progress api.RedriveDeadLettersResult
 	for line := range strings.Lines(string(lines.Body)) {
 		must(0, json.Unmarshal([]byte(line), &progress))

@@ -145,7 +145,7 @@ async def test_no_byte_of_an_erased_user_stays(
 
         for name in ("crm", "mail"):
             await admin.replay(name)
-            async for _ in admin.redrive_dead_letters(name, whole_destination=True):
+            async for _ in admin.redrive_dead_letters(name):
                 pass
         wanted = [
             one.payload

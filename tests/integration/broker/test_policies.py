@@ -88,9 +88,7 @@ def test_dead_letters_of_all_nodes_are_redriven_and_purged(channels: list[grpc.C
     assert [(one.redriven, one.done) for one in counted] == [(KEYS, True)]
     done = list(
         admin.RedriveDeadLetters(
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=1000, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1000),
             timeout=60,
         )
     )

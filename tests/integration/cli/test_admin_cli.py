@@ -576,9 +576,7 @@ def test_a_redrive_outlives_its_node(cluster: Make) -> None:
                 )
             await rejected(client, "d", keys * 5)
             last = None
-            async for step in client.admin.redrive_dead_letters(
-                "d", messages_per_second=100, whole_destination=True
-            ):
+            async for step in client.admin.redrive_dead_letters("d", messages_per_second=100):
                 if last is None:
                     next(iter(processes.nodes.values())).kill()
                 last = step

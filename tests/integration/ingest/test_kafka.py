@@ -306,7 +306,7 @@ async def test_bad_records_are_dead_letters_that_can_be_sent_again(
 
     await client.admin.update_destination(Destination("bad"))
     program.start("bad", "--tenant-from", "field:tenant", "--tenant-from", "const:unknown")
-    async for _ in client.admin.redrive_dead_letters("kafka.g.bad", whole_destination=True):
+    async for _ in client.admin.redrive_dead_letters("kafka.g.bad"):
         pass
     again = {
         (one.tenant, one.key, one.payload): dict(one.headers)

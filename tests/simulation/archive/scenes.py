@@ -204,7 +204,7 @@ async def _redriven_head(stage: ArchiveStage) -> None:
     await asyncio.sleep(1.0)
     assert await call(
         "RedriveDeadLetters",
-        admin.RedriveDeadLettersRequest(destination=ARCHIVED, whole_destination=True),
+        admin.RedriveDeadLettersRequest(destination=ARCHIVED),
     )
     for replay in stage.replays:  # the checkers do not know the new times of redriven events
         replay.asked = asked

@@ -667,9 +667,7 @@ class OperatingApplication(_Application, clients.Operator):
                     raise Violation("bug", f"{name!r} was resumed, and is paused")
             case "redrive":
                 done = False
-                async for progress in admin.redrive_dead_letters(
-                    name, messages_per_second=1000, whole_destination=True
-                ):
+                async for progress in admin.redrive_dead_letters(name, messages_per_second=1000):
                     done = progress.done
                 if not done:
                     raise Violation("bug", "a redrive ended before it was done")

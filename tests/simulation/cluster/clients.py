@@ -583,9 +583,7 @@ class Operator(Client):
             case "redrive":
                 await self._call(
                     "RedriveDeadLetters",
-                    admin.RedriveDeadLettersRequest(
-                        destination=name, messages_per_second=1000, whole_destination=True
-                    ),
+                    admin.RedriveDeadLettersRequest(destination=name, messages_per_second=1000),
                 )
             case "purge":
                 await self._call(

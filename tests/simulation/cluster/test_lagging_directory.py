@@ -112,9 +112,7 @@ def test_a_redrive_marks_its_messages_right_after_their_destination_gets_http():
     async def script(scene):
         await settle_in_all_shards(scene, "OUTCOME_REJECT")
         admin, _ = await change_unnoticed(scene, change_destination, "a")
-        async for _ in admin.RedriveDeadLetters(
-            pb.RedriveDeadLettersRequest(destination="a", whole_destination=True)
-        ):
+        async for _ in admin.RedriveDeadLetters(pb.RedriveDeadLettersRequest(destination="a")):
             pass
 
         for record in RECORDS:

@@ -349,8 +349,6 @@ async def redrive(
             messages_per_second=rate,
             only=only,
             reason=reason,
-            whole_tenant=whole_tenant,
-            whole_destination=whole_destination,
         )
         total = count = 0
         async for step in steps(dry_run=True):

@@ -447,15 +447,12 @@ class Admin:
         messages_per_second: float = 100.0,
         only: Receipt | None = None,
         reason: str | None = None,
-        whole_tenant: bool = False,
-        whole_destination: bool = False,
         dry_run: bool = False,
         timeout: float = REDRIVE_TIMEOUT_SECONDS,
     ) -> Iterator[RedriveProgress]:
         """Moves dead letters back to the head of their queues, in order, and yields the progress.
         `only` selects one dead letter by shard and sequence, and `reason` one group of
-        `summarize_dead_letters`. Without `key` or `only`, set `whole_tenant` or
-        `whole_destination`. `dry_run` only counts.
+        `summarize_dead_letters`. `dry_run` only counts.
 
         The redrive runs while you iterate, and stops when the iterator is closed. A later call
         moves the rest. If the node fails, another node continues. `messages_per_second` is 0.1 to
@@ -469,8 +466,6 @@ class Admin:
                 messages_per_second=messages_per_second,
                 only=only,
                 reason=reason,
-                whole_tenant=whole_tenant,
-                whole_destination=whole_destination,
                 dry_run=dry_run,
                 timeout=timeout,
             )

@@ -678,14 +678,12 @@ async def test_a_redrive_goes_on_at_another_node() -> None:
             ([progress(2)], None),
             ([progress(1), progress(4, True)], None),
         ]
-        got = [p async for p in client.admin.redrive_dead_letters("d", whole_destination=True)]
+        got = [p async for p in client.admin.redrive_dead_letters("d")]
         assert got == [(5, False), (7, False), (8, False), (11, True)]
         assert {"n1", "n2"} <= set(cluster.admin.nodes_called)
         # The first node had put back the last one, and could not say so.
         cluster.admin.redrives = [([progress(5)], gone), ([], grpc.StatusCode.NOT_FOUND)]
-        assert [
-            p async for p in client.admin.redrive_dead_letters("d", whole_destination=True)
-        ] == [(5, False), (5, True)]
+        assert [p async for p in client.admin.redrive_dead_letters("d")] == [(5, False), (5, True)]
 
 
 async def test_a_redrive_leaves_a_node_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -698,7 +696,7 @@ async def test_a_redrive_leaves_a_node_that_hangs(monkeypatch: pytest.MonkeyPatc
             node.patience = 0.3
         cluster.admin.redrives = [([progress(5), progress(6)], None), ([progress(7, True)], None)]
         got = []
-        async for one in client.admin.redrive_dead_letters("d", whole_destination=True):
+        async for one in client.admin.redrive_dead_letters("d"):
             got.append(one)
             if one.redriven == 5:
                 cluster.nodes[cluster.admin.nodes_called[0]].answers.clear()
@@ -706,9 +704,7 @@ async def test_a_redrive_leaves_a_node_that_hangs(monkeypatch: pytest.MonkeyPatc
         for node in cluster.nodes.values():
             node.answers.set()
         cluster.admin.redrives = [([progress(1), progress(2, True)], None)]
-        assert [
-            p async for p in client.admin.redrive_dead_letters("d", whole_destination=True)
-        ] == [(1, False), (2, True)]
+        assert [p async for p in client.admin.redrive_dead_letters("d")] == [(1, False), (2, True)]
         assert len(cluster.admin.nodes_called) == 3
 
 
@@ -719,14 +715,12 @@ async def test_a_redrive_that_cannot_be_done_raises() -> None:
         admin = client.admin
         cluster.admin.redrives = [([], grpc.StatusCode.NOT_FOUND)]
         with pytest.raises(DestinationNotFound):
-            await anext(admin.redrive_dead_letters("d", whole_destination=True))
+            await anext(admin.redrive_dead_letters("d"))
         cluster.admin.redrives = [([], grpc.StatusCode.UNAVAILABLE)]
         with pytest.raises(Unavailable):
-            await anext(admin.redrive_dead_letters("d", timeout=0.1, whole_destination=True))
+            await anext(admin.redrive_dead_letters("d", timeout=0.1))
         with pytest.raises(InvalidArgument):
-            await anext(
-                admin.redrive_dead_letters("d", messages_per_second=0, whole_destination=True)
-            )
+            await anext(admin.redrive_dead_letters("d", messages_per_second=0))
         with pytest.raises(InvalidArgument):
             await anext(admin.redrive_dead_letters("d", key="k"))
 
@@ -735,7 +729,7 @@ async def test_closing_a_redrive_stops_it() -> None:
     """When a redrive is closed, its call ends at the broker, too."""
     async with serving() as (cluster, client):
         cluster.admin.redrives = [([progress(n) for n in range(100_000)], None)]
-        steps = client.admin.redrive_dead_letters("d", whole_destination=True)
+        steps = client.admin.redrive_dead_letters("d")
         assert await anext(steps) == (0, False)
         await steps.aclose()  # type: ignore[attr-defined]
         await until(lambda: cluster.admin.redrives_cancelled)
@@ -770,11 +764,11 @@ async def test_the_same_for_threads() -> None:
                     admin.purge("d", whole_destination=True).messages == 3
                     and admin.top_tenants("d").tenants == ()
                 )
-                assert list(admin.redrive_dead_letters("d", whole_destination=True)) == [
+                assert list(admin.redrive_dead_letters("d")) == [
                     (2, False),
                     (3, True),
                 ]
-                for step in admin.redrive_dead_letters("d", whole_destination=True):
+                for step in admin.redrive_dead_letters("d"):
                     assert not step.done
                     break
                 assert admin.purge_dead_letters("d", whole_destination=True) == 1

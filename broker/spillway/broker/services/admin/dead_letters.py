@@ -166,6 +166,7 @@ class DeadLetterHandlers:
     ) -> pb.PurgeDeadLettersResponse:
         """See admin_service.proto."""
         await self._check(request)
+        check_extent(request, single=request.HasField("only"))
         parts, _ = await self._shards.ask_all(
             self.PurgeDeadLettersHere, request, RequiredShards.INSIST, LONG_CALL_SECONDS
         )
@@ -259,7 +260,6 @@ class DeadLetterHandlers:
         if request.HasField("only"):
             self._meta_leader.meta.require(features.SINGLE_LETTERS)
         self._check_reason(request)
-        check_extent(request, single=request.HasField("only"))
 
     def _check_reason(self, request: Any) -> None:
         pattern = requested_pattern(request)

@@ -37,9 +37,7 @@ async def test_copies_and_dead_letters_stay_in_their_lane(leader):
     consumer = leader.consumer(100)
     (copy,) = await leader.take(consumer) or await leader.take(consumer)
     leader.settle(copy, OUTCOME_REJECT)
-    await leader.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
-    )
+    await leader.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     (again,) = await leader.take(consumer)
     assert (copy.lane, again.lane, again.key) == (LANE_BULK, LANE_BULK, "k")
 

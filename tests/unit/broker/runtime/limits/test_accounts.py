@@ -101,9 +101,7 @@ async def test_dead_letters_fill_only_their_tenants_account_and_can_leave_it(wor
         running = asyncio.ensure_future(
             world.admin(
                 "RedriveDeadLetters",
-                pb.RedriveDeadLettersRequest(
-                    destination="d", messages_per_second=1e5, whole_destination=True
-                ),
+                pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
             )
         )
         consumer = world.consumer(100)
@@ -136,9 +134,7 @@ async def test_a_neighbour_of_the_filler_can_redrive(world, policy):
     assert world.totals("d").dead == 2
     await world.admin(
         "RedriveDeadLetters",
-        pb.RedriveDeadLettersRequest(
-            destination="d", messages_per_second=1e5, whole_destination=True
-        ),
+        pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
     )
     assert world.totals("d").dead == 0
 

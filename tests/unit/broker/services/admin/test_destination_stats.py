@@ -65,9 +65,7 @@ async def test_what_became_of_messages_is_counted(world: World) -> None:
         1,
     )
     world.clock_runs = True
-    await world.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
-    )
+    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     world.clock_runs = False
     assert (await stats(world)).redriven_total == 1
     before = (await stats(world)).messages

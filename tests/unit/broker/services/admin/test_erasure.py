@@ -187,9 +187,7 @@ async def test_a_user_is_erased_everywhere_and_nobody_else(world, saved):
         await world.admin("ReplayMessages", history.ReplayMessagesRequest(destination=name))
         await world.admin(
             "RedriveDeadLetters",
-            admin.RedriveDeadLettersRequest(
-                destination=name, messages_per_second=100_000, whole_destination=True
-            ),
+            admin.RedriveDeadLettersRequest(destination=name, messages_per_second=100_000),
         )
     assert await deliver(world) == sorted(
         [b"t/bob", f"other/{ADA}".encode()] * 10 + [f"t#2/{ADA}".encode()] * 5

@@ -162,17 +162,17 @@ async def test_what_does_not_exist_is_not_found(world: World) -> None:
         ),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="nope", whole_destination=True),
+            pb.RedriveDeadLettersRequest(destination="nope"),
         ),
         ("Explain", pb.ExplainRequest(destination="nope")),
         ("ListTopTenants", pb.ListTopTenantsRequest(destination="nope")),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", whole_destination=True),
+            pb.RedriveDeadLettersRequest(destination="d"),
         ),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", tenant="t", whole_tenant=True),
+            pb.RedriveDeadLettersRequest(destination="d", tenant="t"),
         ),
     ):
         with pytest.raises(Refused) as refused:
@@ -196,16 +196,12 @@ async def test_what_does_not_exist_is_not_found(world: World) -> None:
         ),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=0.01, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=0.01),
             "messages_per_second",
         ),
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=float("nan"), whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=float("nan")),
             "messages_per_second",
         ),
         ("Explain", pb.ExplainRequest(destination="d", key="k"), "tenant"),
@@ -233,9 +229,7 @@ async def test_redrive_puts_dead_letters_ahead_of_later_messages(world: World) -
     await world.put("d", b"3", b"4")
     answers = await world.admin(
         "RedriveDeadLetters",
-        pb.RedriveDeadLettersRequest(
-            destination="d", messages_per_second=1e5, whole_destination=True
-        ),
+        pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
     )
     assert answers[-1].done and answers[-1].redriven == 3
     (run,) = await world.take(world.consumer(10))
@@ -260,9 +254,7 @@ async def test_a_redriven_message_tells_dispatchers_so_and_does_not_grow(
     for _ in range(2):
         await world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=1e5, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
         )
         sizes.add(world.totals("d").size)
         (run,) = await world.take(consumer := world.consumer(10))
@@ -334,9 +326,7 @@ async def test_a_redrive_leaves_room_for_the_neighbours(
     with pytest.raises(Refused, match=r"RESOURCE_EXHAUSTED.*the redrive is incomplete"):
         await world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=1e5, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
         )
     await world.put("d", bytes(1500), tenant="neighbour")
     assert set(payloads(await world.drain(world.consumer(100)))) == {bytes(900), b"b", bytes(1500)}
@@ -350,9 +340,7 @@ async def test_a_redrive_goes_on_as_deliveries_make_room(world: World) -> None:
     running = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=1e5, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
         )
     )
     consumer, runs = world.consumer(100), []
@@ -374,9 +362,7 @@ async def test_redrive_waits_for_a_leased_queue_and_keeps_its_order(world: World
     redriving = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=1e5, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=1e5),
         )
     )
     await time.run(1)
@@ -404,9 +390,7 @@ async def test_redrive_keeps_the_order_of_a_queue_that_was_leased_for_a_moment(
     redriving = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=20, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=20),
         )
     )
     await time.run(0.02)
@@ -431,9 +415,7 @@ async def test_redrive_keeps_its_rate(world: World, monkeypatch: pytest.MonkeyPa
     redriving = asyncio.ensure_future(
         world.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(
-                destination="d", messages_per_second=10, whole_destination=True
-            ),
+            pb.RedriveDeadLettersRequest(destination="d", messages_per_second=10),
         )
     )
     await time.run(0.3)
@@ -560,9 +542,7 @@ async def test_top_tenants_over_all_shards(world: World) -> None:
     ]
 
 
-@pytest.mark.parametrize(
-    "method", ["PurgeMessages", "PurgeDeadLetters", "RedriveDeadLetters", "DeadLetterStuckQueues"]
-)
+@pytest.mark.parametrize("method", ["PurgeMessages", "PurgeDeadLetters", "DeadLetterStuckQueues"])
 @pytest.mark.parametrize(
     ("fields", "says"),
     [

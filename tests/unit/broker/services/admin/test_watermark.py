@@ -69,9 +69,7 @@ async def test_a_redriven_letter_hides_no_older_message(
     await world.put("d", b"waits", tenant="t", key="k")
     world.tick(5000)
     world.clock_runs = True
-    await world.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
-    )
+    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     assert world.totals("d").redriven == 1
     assert await watermark_ms(world) == sent_ms
     monkeypatch.setattr(watermark, "REDRIVEN_MESSAGES_MAX", 1)

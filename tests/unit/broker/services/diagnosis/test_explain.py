@@ -218,7 +218,7 @@ async def test_a_head_that_is_gone_is_neither_stuck_nor_delayed(leader, how):
     elif how == "redrive":
         await leader.admin(
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(destination="d", whole_destination=True),
+            pb.RedriveDeadLettersRequest(destination="d"),
         )
     else:
         await leader.change(policy={"ttl": Duration(seconds=60)})

@@ -166,9 +166,7 @@ async def test_a_dead_letter(world: World) -> None:
     ) == ("t", "k", "HTTP 404")
     assert found.attempts == 1 and f"{home()}/{sequence} " in golden(found.sentence)
     assert found.remedy.endswith("spillway dead-letter redrive d t k")
-    await world.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
-    )
+    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     assert (await find(world, sequence)).fate == pb.MESSAGE_FATE_WAITING
 
 

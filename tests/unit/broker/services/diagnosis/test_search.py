@@ -205,9 +205,7 @@ async def test_a_copy_is_followed_from_its_queue_to_its_replay(world: World) -> 
     )
 
     world.clock_runs = True
-    await world.admin(
-        "RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d", whole_destination=True)
-    )
+    await world.admin("RedriveDeadLetters", pb.RedriveDeadLettersRequest(destination="d"))
     assert (await only()).fate == pb.MESSAGE_FATE_WAITING
     world.settle(*await world.take(world.consumer(1)))
     found = await only()  # its row is still in the store

@@ -41,7 +41,7 @@ async def test_only_a_customer_is_slowed_down_and_other_nodes_learn_it(scope, ma
     [
         (
             "RedriveDeadLetters",
-            pb.RedriveDeadLettersRequest(messages_per_second=100_000, whole_tenant=True),
+            pb.RedriveDeadLettersRequest(messages_per_second=100_000),
             {"outcome": OUTCOME_REJECT},
         ),
         ("ReplayMessages", ReplayMessagesRequest(), {}),

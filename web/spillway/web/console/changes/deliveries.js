@@ -151,8 +151,7 @@ export const purge = (subject) => ({
 });
 
 // A selection of dead letters has the receipt of `only` one, or else the `reason` that its list shows, if any.
-const selected = (subject, { only, reason }) =>
-  only ? { ...subject, only } : { ...subject, ...extent(subject), reason };
+const selected = (subject, { only, reason }) => ({ ...subject, ...(only ? { only } : { reason }) });
 const selectedFlags = (subject, { only, reason }) =>
   only
     ? { "--receipt": `${only.shard}/${only.sequence}` }
@@ -189,7 +188,7 @@ export const remove = (subject, selection) => ({
       `This deletes ${plural(count, "dead letter")} of ${subjectName(subject)}${withReason(selection)}. It cannot be undone.`,
   ),
   final: true,
-  request: () => selected(subject, selection),
+  request: () => ({ ...selected(subject, selection), ...(!selection.only && extent(subject)) }),
   command: () => command("dead-letter purge", wordsOf(subject), selectedFlags(subject, selection)),
   did: (answer) => `Removed ${plural(answer.dead_letters, "dead letter")}.`,
 });
