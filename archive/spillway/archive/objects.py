@@ -19,7 +19,7 @@ import sys
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, groupby
@@ -58,6 +58,7 @@ _UNREADABLE: tuple[type[Exception], ...] = (
     _ISAL_ERROR,
 )
 _decompress: Callable[[bytes], bytes] = igzip.decompress
+_open_gzip: Callable[[BytesIO], Any] = igzip.open
 
 OnDamage = Callable[[Damaged], None]
 T = TypeVar("T")
@@ -321,13 +322,30 @@ class Archive:
 
     def events(self, archived: Object, data: bytes, count: int) -> list[tuple[Event, int, bytes]]:
         """Returns what `fetch` gave as events, each with its time and its line. Raises Damaged."""
-        try:
+        with self._reading(archived):
             text = _decompress(data)
-            found = len(BytesIO(text).readlines())  # ten times as fast as `bytes.count`
-            if found != count:
-                raise ValueError(f"it has {found} lines, but {count} were written")
+            # This is ten times as fast as `bytes.count`.
+            _check_count(len(BytesIO(text).readlines()), count)
             lines = _lines_with(self.only_lines_with, text)
             return [(event := parse(line), event.unix_ms, line) for line in lines]
+
+    def stream(
+        self, archived: Object, data: bytes, count: int
+    ) -> Iterator[tuple[Event, int, bytes]]:
+        """Is like `events`, but slower, and holds only one line in memory. Damage may show only
+        after the last event."""
+        with self._reading(archived), _open_gzip(BytesIO(data)) as file:
+            found = 0
+            for text in file:
+                for line in _lines_with(b"", text):
+                    found += 1
+                    yield (event := parse(line)), event.unix_ms, line
+            _check_count(found, count)
+
+    @contextmanager
+    def _reading(self, archived: Object) -> Iterator[None]:
+        try:
+            yield
         except _UNREADABLE as error:
             raise Damaged(
                 f"{self.store.where(archived.path)} is truncated or damaged: {error}"
@@ -337,6 +355,11 @@ class Archive:
         data = await self.store.get(path, start, end)
         self.bytes_read += len(data)
         return data
+
+
+def _check_count(found: int, count: int) -> None:
+    if found != count:
+        raise ValueError(f"it has {found} lines, but {count} were written")
 
 
 def _lines_with(part: bytes, text: bytes) -> Iterator[bytes]:

@@ -179,14 +179,14 @@ async def _scrub_object(
         """Returns for each suspected event whether it is certainly erased."""
         return [
             erased.covers(event.tenant, event.key, ms)
-            for event, ms, _ in archive.events(archived, data, count)
+            for event, ms, _ in archive.stream(archived, data, count)
             if suspected.covers(event.tenant, event.key, ms)
         ]
 
     def without_erased(data: bytes, count: int) -> list[Line]:
         return [
             (event.tenant, ms, line)
-            for event, ms, line in archive.events(archived, data, count)
+            for event, ms, line in archive.stream(archived, data, count)
             if not erased.covers(event.tenant, event.key, ms)
         ]
 
