@@ -185,6 +185,7 @@ def test_every_item_is_tested_and_documented():
         == {
             *WRONG,
             "erased-sources",  # see test_check_erasures.py
+            *("granted-credentials", "held-tenants", "tenant-filters"),  # test_check_inheritance.py
             "certificates",
             "subscriptions",  # in test_subscriptions.py
             "oauth-mix-up",

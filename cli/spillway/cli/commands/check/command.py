@@ -237,6 +237,7 @@ async def _checklist(
     hide what else is known."""
     from spillway.cli.commands.check.checklist import Violation, violations, warehouses_among
     from spillway.cli.commands.check.erasures import missed_sources
+    from spillway.cli.commands.check.inheritance import of_tenants
     from spillway.cli.commands.check.subscriptions import without_target
     from spillway.client import SpillwayError
 
@@ -252,6 +253,7 @@ async def _checklist(
         nodes = await client.cluster.checklist()
         found = violations(status, nodes, destinations, routes, reports, others)
         found += await without_target(client.admin, routes, read_all=production)
+        found += await of_tenants(client.admin, destinations, read_all=production)
         return found + await missed_sources(client.admin, datetime.now(UTC))
     except SpillwayError as error:
         return [Violation("unchecked", (), f"the settings could not be read: {error}")]
