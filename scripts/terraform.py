@@ -18,6 +18,7 @@ from typing import Any
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from spillway.broker.core.access import SCOPES_MAX
+from spillway.broker.core.tenant_settings import DISCONNECTED
 from spillway.broker.services.admin.tokens import LIMITS_MAX, TTL_MS_MAX, TTL_MS_MIN
 from spillway.client.files import catalog
 from spillway.client.files.policy_text import tables_in
@@ -27,6 +28,7 @@ from spillway.contract.files import pem
 from spillway.contract.http import fields as http
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.guard import GUARDS
+from spillway.contract.http.origins import CREDENTIAL_FIELDS
 from spillway.contract.http.secrets import SEALED_PREFIX, STRUCTURE
 from spillway.contract.limits import NAME_BYTES_MAX
 from spillway.contract.policy import Field
@@ -73,6 +75,20 @@ TYPES = {
 }
 # Lists of choices are sorted anyway.
 UNORDERED = ("scopes", "targets", "segment_names", "consent_categories")
+# The attributes of a tenant that stay as they are unless the configuration sets them. Customers can
+# change all but the last, which a tenant may have from an upgrade.
+SHARED = (
+    "disabled",
+    "filter",
+    "events",
+    "consent_categories",
+    "subscriptions",
+    "subscriptions.disabled",
+    "subscriptions.filter",
+    "subscriptions.events",
+    "http.description",
+    "http.inherits_credentials",
+)
 # By the end of its path: what follows if a nested attribute is not set, where that allows more than
 # a value would.
 WIDENS: dict[str, Attribute] = {
@@ -89,10 +105,6 @@ WIDENS: dict[str, Attribute] = {
     "subscriptions.disabled": {"widens": "the subscription is enabled"},
     ".filter": {"widens": "no message is filtered out"},
     "mapping.body": {"widens": "the whole event is sent"},
-    "http.withhold_from_tenants": {
-        "widens": "tenants' URLs get the destination's credentials",
-        "widens_unless": {"url_per_tenant": None},
-    },
     "tls.ca": {"widens": "all public CAs are trusted"},
     "aws.role_arn": {"widens": "requests use the dispatcher's own credentials"},
     "limit.burst": {
@@ -313,6 +325,8 @@ def annotated(attributes: list[Attribute], prefix: str = "") -> list[Attribute]:
             more["unordered"] = True
         if path in STAND_INS:
             more["stand_in"], more["stand_in_affects"] = STAND_INS[path]
+        if prefix == "http." and name.removesuffix("_wo") in CREDENTIAL_FIELDS:
+            more["credential"] = True
         if path == "http.url" and "url_per_tenant" in names:
             more["yields_to"] = "url_per_tenant"
         if "attributes" in one:
@@ -326,6 +340,22 @@ def annotated(attributes: list[Attribute], prefix: str = "") -> list[Attribute]:
             names |= wrong
         found.append(one | more)
     return found
+
+
+def of_tenant(attributes: list[Attribute], prefix: str = "") -> list[Attribute]:
+    """Marks what customers and nodes may change in a tenant beside Terraform."""
+    for one in attributes:
+        path = prefix + one["name"]
+        if path in SHARED:
+            one["shared"] = True
+            one["description"] += " If you do not set it, the stored value stays."
+            if one["kind"] == kinds.SWITCH:
+                # A generated configuration would spell the default out, and so enforce it.
+                del one["default"]
+        if path == "http.signing_secrets":
+            one["unlisted"] = True
+        of_tenant(one.get("attributes", []), f"{path}.")
+    return attributes
 
 
 def _misspellings(name: str, weighty: bool) -> set[str]:
@@ -376,11 +406,20 @@ def resources() -> dict[str, Attribute]:
             "them. Take them out again after the apply",
         )
 
+    def move_credentials(whose: str) -> Attribute:
+        return attribute(
+            "move_credentials",
+            kinds.SWITCH,
+            f"Says that a new URL or token URL belongs to the same receiver, so that {whose} go "
+            "along to its scheme, host and port. Take it out again after the apply",
+        )
+
     destination = from_protocol(
         pb.Destination.DESCRIPTOR,
         {
             "name": key,
             "etag": [],
+            "move_credentials": [move_credentials("its credentials and those of its tenants")],
             "policy": from_table("DeliveryPolicy", pb.DeliveryPolicy.DESCRIPTOR, "policy."),
             "http": {"attributes": from_table("HttpTarget", pb.HttpTarget.DESCRIPTOR)},
         },
@@ -445,6 +484,7 @@ def resources() -> dict[str, Attribute]:
         {
             "name": key,
             "etag": [],
+            "must_not_exist": [],
             "disabled_time": [],
             "disabled_reason": [],
             "event_patterns": [],
@@ -466,6 +506,9 @@ def resources() -> dict[str, Attribute]:
                     pb.Subscription.DESCRIPTOR,
                     {
                         "http": [],
+                        "etag": [],
+                        "must_not_exist": [],
+                        "keep_disabled": [],
                         "event_patterns": [],
                         "filter": {
                             "description": (
@@ -537,8 +580,30 @@ def resources() -> dict[str, Attribute]:
                         "The name of a destination, or the source of a route",
                         **key,
                     ),
-                    *tenant,
+                    *of_tenant(tenant),
                     *secrets,
+                    attribute(
+                        "store_signing_secret",
+                        kinds.SWITCH,
+                        "Store the signing secret that a node generates for a new URL in the "
+                        "Terraform state, as `signing_secret`",
+                    ),
+                    attribute(
+                        "signing_secret",
+                        kinds.TEXT,
+                        "With `store_signing_secret`, the last signing secret that a node has "
+                        "generated during an apply",
+                        output=True,
+                        sensitive=True,
+                    ),
+                    attribute(
+                        "delete_waiting",
+                        kinds.SWITCH,
+                        "Apply a changed filter or choice of events to waiting events, too, and "
+                        "delete those that no longer match. Take it out again after the apply",
+                    ),
+                    move_credentials("the tenant's credentials and signing secrets"),
+                    remove("http.url"),
                     force_destroy("its messages, its dead letters and its field rules"),
                 ],
             ),
@@ -760,6 +825,7 @@ def wanted() -> dict[Path, str]:
     }
     schema = {
         "sealed_prefix": SEALED_PREFIX,
+        "disconnected": DISCONNECTED,
         "token_bounds": bounds,
         "provider": provider(),
         "resources": resources(),

@@ -11,9 +11,9 @@ terraform {
 provider "spillway" {} # reads SPILLWAY_ADDRESS, SPILLWAY_TOKEN and SPILLWAY_TLS_CA
 
 variable "customers" {
-  description = "The tools that each customer has switched on, and where its webhooks go."
+  description = "Each customer's tools, and where its webhooks go. To switch a tool off, set disabled."
   type = map(object({
-    tools           = map(object({ filter = optional(string) }))
+    tools           = map(object({ filter = optional(string), disabled = optional(bool) }))
     hooks_url       = optional(string)
     secrets_version = optional(number)
   }))
@@ -80,7 +80,6 @@ resource "spillway_destination" "hooks" {
   tenant_endpoints_max = 5
   http = {
     url_per_tenant          = true
-    withhold_from_tenants   = ["credentials"]
     allow_private_addresses = var.allow_private_addresses
   }
   lifecycle { create_before_destroy = true }
@@ -101,8 +100,8 @@ resource "spillway_route" "track" {
   ]
 }
 
-# Customers. A tool's key is stored before the tool is switched on (depends_on), and removed after it is switched off
-# (create_before_destroy).
+# Customers. A tool's key is stored before its subscription (depends_on), and removed after it (create_before_destroy).
+# What a customer chooses in the portal stays, unless this file sets the same attribute.
 
 resource "spillway_tenant" "analytics" {
   for_each        = { for name, one in var.customers : name => one if contains(keys(one.tools), "analytics") }

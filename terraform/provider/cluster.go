@@ -14,6 +14,8 @@ const (
 	pageSize = 1000
 	// Below this level, a node may ignore a field. Without by_subscription, a tool would get the messages of all tenants.
 	featureLevelMin = 5
+	// From this level on, nodes can create a tenant only if it does not exist.
+	createOnlyLevel = 9
 )
 
 var errNotConfigured = errors.New("the provider's settings are not known yet; apply what they depend on first, with -target")
@@ -48,6 +50,13 @@ func (c *cluster) change(ctx context.Context, calls func(context.Context) error)
 		}
 		return calls(ctx)
 	})
+}
+
+// hasLevel says whether the cluster had a feature level when checkLevel asked.
+func (c *cluster) hasLevel(level uint32) bool {
+	c.levelLock.Lock()
+	defer c.levelLock.Unlock()
+	return c.level >= level
 }
 
 // checkLevel asks until the level has been high enough once.

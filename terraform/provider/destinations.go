@@ -39,9 +39,16 @@ func (destinations) create(ctx context.Context, c *cluster, _ object, message pr
 
 func (destinations) update(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error) {
 	response, err := c.admin.UpdateDestination(ctx, &pb.UpdateDestinationRequest{
-		Destination: message.(*pb.Destination), Remove: removedPaths(values),
+		Destination: withMove(message, values), Remove: removedPaths(values),
 	})
 	return &stored{message: response.GetDestination(), warnings: response.GetWarnings()}, err
+}
+
+// withMove returns a copy of a destination that says whether its credentials go along to a new origin.
+func withMove(message proto.Message, values object) *pb.Destination {
+	destination := proto.Clone(message).(*pb.Destination)
+	destination.MoveCredentials = values[moveCredentials] == true
+	return destination
 }
 
 func (destinations) unchanged(ctx context.Context, c *cluster, _ object, present, inClear proto.Message) (bool, error) {
@@ -53,7 +60,7 @@ func (destinations) unchanged(ctx context.Context, c *cluster, _ object, present
 
 func (destinations) try(ctx context.Context, c *cluster, t trial) error {
 	_, err := c.judged(ctx, &pb.ValidateDefinitionsRequest{
-		Destinations: []*pb.Destination{t.message.(*pb.Destination)},
+		Destinations: []*pb.Destination{withMove(t.message, t.values)},
 		Remove:       map[string]*pb.RemovedPaths{textOf(t.values["name"]): {Paths: removedPaths(t.values)}},
 	})
 	return err
@@ -74,7 +81,13 @@ func (destinations) remove(ctx context.Context, c *cluster, values object) error
 			return err
 		}
 		if values[forceDestroy] != true {
-			return notEmpty(err)
+			if purges > 0 || !hasOnlyLeftovers(ctx, c, name) {
+				return notEmpty(err)
+			}
+			if err := removeAllTenants(ctx, c, name); err != nil {
+				return err
+			}
+			continue
 		}
 		if purges == purgesMax {
 			return fmt.Errorf("%s. New messages keep arriving: stop its producers", refusal(err))

@@ -11,6 +11,7 @@ import (
 
 // plan returns a resource after an apply.
 func (a *attribute) plan(config, prior object, diags *diag.Diagnostics) object {
+	prior = a.withoutLeftCredentials(config, prior)
 	plan := objectOf(a.plannedObject(config, prior))
 	if a.child(secretNames) != nil {
 		plan[secretNames] = a.plannedSecrets(config, prior, plan, diags)
@@ -22,6 +23,9 @@ func (a *attribute) plan(config, prior object, diags *diag.Diagnostics) object {
 func (a *attribute) planned(config, prior any, siblings object) any {
 	if a.WriteOnly {
 		return nil
+	}
+	if config == nil && a.Shared && prior != nil {
+		return prior
 	}
 	if config == nil {
 		config = a.fallback(siblings)

@@ -105,7 +105,9 @@ func (r *reading) nested(a *attribute, message protoreflect.Message, prior any) 
 	case kindObjectMap:
 		found := object{}
 		for key, one := range value.Map().Range {
-			found[key.String()] = r.object(a, one.Message(), objectOf(objectOf(prior)[key.String()]))
+			if before := objectOf(prior)[key.String()]; before != nil || !a.Shared || r.imported {
+				found[key.String()] = r.object(a, one.Message(), objectOf(before))
+			}
 		}
 		return found
 	}
@@ -119,7 +121,7 @@ func (r *reading) nested(a *attribute, message protoreflect.Message, prior any) 
 	}
 	// Secrets alone do not make the object appear, or the next apply would remove it with them. But an import must expect it.
 	for _, child := range a.Attributes {
-		if !child.Output && found[child.Name] != nil ||
+		if !child.Output && !child.Shared && found[child.Name] != nil ||
 			r.imported && child.WriteOnly && !child.MadeByNodes && slices.ContainsFunc(r.names[first:], child.owns) {
 			return found
 		}
@@ -128,12 +130,26 @@ func (r *reading) nested(a *attribute, message protoreflect.Message, prior any) 
 }
 
 // drifted says whether two states of an object differ in what Terraform manages.
-func (a *attribute) drifted(one, other object) bool {
+func (a *attribute) drifted(config, one, other object) bool {
 	return slices.ContainsFunc(a.Attributes, func(child *attribute) bool {
-		x, y := one[child.Name], other[child.Name]
-		if child.Kind == kindObject && x != nil && y != nil {
-			return child.drifted(objectOf(x), objectOf(y))
-		}
-		return !child.Output && child.Proto != "" && !equal(x, y)
+		return child.differs(config[child.Name], one[child.Name], other[child.Name])
 	})
+}
+
+// differs says whether two values of the attribute differ in what Terraform manages.
+func (a *attribute) differs(config, one, other any) bool {
+	switch x, y := objectOf(one), objectOf(other); {
+	case a.Output || a.Proto == "" || a.Shared && config == nil:
+		return false
+	case a.Kind == kindObject && x != nil && y != nil:
+		return a.drifted(objectOf(config), x, y)
+	case a.Kind == kindObjectMap && len(x) == len(y):
+		for key := range x {
+			if y[key] == nil || a.drifted(objectOf(objectOf(config)[key]), objectOf(x[key]), objectOf(y[key])) {
+				return true
+			}
+		}
+		return false
+	}
+	return !equal(one, other)
 }

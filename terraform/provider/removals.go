@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"fmt"
 	"maps"
 	"slices"
 )
@@ -21,6 +22,22 @@ func (a *attribute) withRemovals(config, prior, plan object) object {
 	return found
 }
 
+// nameLostRules checks the lists of field rules that a tenant's plan leaves out. Nodes would keep those silently unless `remove` has
+// their exact paths, so it adds these where `remove` covers them, and otherwise returns *refused.
+func (a *attribute) nameLostRules(values, prior object) error {
+	for _, rules := range a.child("http").Attributes {
+		if !rules.FieldRules || len(listOf(lookUp(prior, rules.path))) == 0 || lookUp(values, rules.path) != nil {
+			continue
+		}
+		if paths := removedPaths(values); !slices.Contains(paths, rules.path) && !slices.Contains(paths, "http") {
+			return &refused{"tenants[0]." + rules.path, fmt.Sprintf("the apply would remove the rules that hide %s. To keep them, add "+
+				"them to the configuration. To remove them, set an empty list, or name %s in `remove`", toJSON(lookUp(prior, rules.path)), rules.path)}
+		}
+		values[removeAttribute] = append(listOf(values[removeAttribute]), rules.path)
+	}
+	return nil
+}
+
 // emptied returns the paths at which an object has "", [], false or a duration of 0.
 func (a *attribute) emptied(config object, prefix string) (paths []any) {
 	for _, child := range a.Attributes {
@@ -35,6 +52,10 @@ func (a *attribute) emptied(config object, prefix string) (paths []any) {
 			paths = append(paths, at)
 		case child.Kind == kindObjectMap && objectOf(value) != nil && len(objectOf(value)) == 0:
 			paths = append(paths, at)
+		case child.Kind == kindObjectMap && child.Shared:
+			for key, one := range objectOf(value) {
+				paths = append(paths, child.emptied(objectOf(one), at+"."+key+".")...)
+			}
 		case child.Kind == kindObject:
 			paths = append(paths, child.emptied(objectOf(value), at+".")...)
 		}
@@ -43,9 +64,4 @@ func (a *attribute) emptied(config object, prefix string) (paths []any) {
 }
 
 // removedPaths returns the `remove` of a request.
-func removedPaths(values object) (paths []string) {
-	for _, one := range listOf(values[removeAttribute]) {
-		paths = append(paths, textOf(one))
-	}
-	return paths
-}
+func removedPaths(values object) []string { return textsOf(values[removeAttribute]) }

@@ -14,6 +14,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	pb "spillway.example/go/spillwayv1"
 )
 
 // An api makes the calls for one type of resource. `values` is a plan or a state, and says which one is meant.
@@ -26,6 +28,7 @@ type api interface {
 	create(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error)
 	// update returns Aborted if the message's etag is not current.
 	update(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error)
+	// remove may return a leftover, which is only a warning.
 	remove(ctx context.Context, c *cluster, values object) error
 }
 
@@ -215,7 +218,7 @@ func (r *managed) Create(ctx context.Context, req resource.CreateRequest, resp *
 	err := r.cluster.change(ctx, func(ctx context.Context) error {
 		message, err := r.schema.request(r.api.message(), config, nil, plan)
 		if err == nil {
-			made, err = r.api.create(ctx, r.cluster, plan, message)
+			made, err = r.api.create(ctx, r.cluster, r.schema.withRemovals(config, nil, plan), message)
 		}
 		return err
 	})
@@ -265,18 +268,50 @@ func (r *managed) replace(ctx context.Context, config, prior, plan object) (*sto
 		if err != nil {
 			return nil, err
 		}
-		if expected = !r.schema.drifted(now, values); expected {
+		if expected = !r.schema.drifted(config, now, values); expected {
 			break
 		}
 	}
 	if !expected {
 		return nil, errChangedSincePlan
 	}
-	message, err := r.schema.request(found.message, config, prior, plan)
+	values, message, err := r.updateOf(ctx, found.message, config, prior, plan)
 	if err != nil {
 		return nil, err
 	}
-	return r.api.update(ctx, r.cluster, r.schema.withRemovals(config, prior, plan), message)
+	made, err := r.api.update(ctx, r.cluster, values, message)
+	if err == nil && r.api == (destinations{}) && leavesCredentials(config) && rotates(prior, plan) {
+		// The node has left out the secrets whose values are the old ones, such as a recipe's constant header. The new version asks for all.
+		if message, err = r.schema.request(made.message, config, prior, plan); err == nil {
+			return r.api.update(ctx, r.cluster, values, message)
+		}
+	}
+	return made, err
+}
+
+// updateOf returns the arguments of the update that makes `base` what is planned. It returns *refused for what nodes cannot judge, as
+// they do not know which parts of a message the configuration has.
+func (r *managed) updateOf(ctx context.Context, base proto.Message, config, prior, plan object) (object, proto.Message, error) {
+	values := r.schema.withRemovals(config, prior, plan)
+	message, err := r.schema.request(base, config, prior, plan)
+	if err != nil {
+		return nil, nil, err
+	}
+	tenant, ok := base.(*pb.Tenant)
+	if !ok {
+		if leavesCredentials(config) {
+			err = r.schema.checkRenewed(r.schema.originBound(base, message, ""), config, prior, plan)
+		}
+		return values, message, err
+	}
+	if err := r.schema.nameLostRules(values, prior); err != nil {
+		return nil, nil, err
+	}
+	values[updateMask], values[signingSecret] = r.schema.changedFields(config, prior, plan), prior[signingSecret]
+	if config[moveCredentials] != true && slices.Contains(listOf(values[updateMask]), any("http")) {
+		message, err = r.withoutOldCredentials(ctx, tenant, message, config, prior, plan)
+	}
+	return values, message, err
 }
 
 // applied returns the state after a change: the plan, with the outputs that the node gave.
@@ -287,7 +322,9 @@ func (r *managed) applied(plan object, made *stored) any {
 func (r *managed) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	prior := r.valuesOf(req.State.Raw)
 	err := r.cluster.call(ctx, func(ctx context.Context) error { return r.api.remove(ctx, r.cluster, prior) })
-	if err != nil && status.Code(err) != codes.NotFound {
+	if rest, ok := err.(leftover); ok {
+		resp.Diagnostics.AddWarning("The "+r.schema.Name+" stays disabled", rest.Error())
+	} else if err != nil && status.Code(err) != codes.NotFound {
 		r.schema.report("destroy", err, prior, &resp.Diagnostics)
 	}
 }

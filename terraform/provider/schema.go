@@ -62,6 +62,9 @@ type attribute struct {
 
 	FieldRules bool `json:"field_rules"` // a list of paths, to which a customer may add its own
 
+	Shared     bool // others may change it, so the stored value stays unless the configuration sets one
+	Credential bool // it belongs to the origin of a URL; see origins.go
+
 	Misspellings []string       // wrong names that are refused
 	Widens       string         // what follows if it is not set, where that allows more than a value would
 	WidensUnless map[string]any `json:"widens_unless"` // normal values of siblings with which that does not matter
@@ -88,6 +91,7 @@ var schemaJSON []byte
 
 var generated = func() (found struct {
 	SealedPrefix string `json:"sealed_prefix"`
+	Disconnected string // why a tenant is disabled after its subscription was
 	Provider     []*attribute
 	TokenBounds  tokenBounds `json:"token_bounds"`
 	Resources    map[string]*attribute
@@ -155,7 +159,7 @@ func (a *attribute) terraformAttributes() map[string]schema.Attribute {
 
 func (a *attribute) terraformAttribute() schema.Attribute {
 	text, required, optional := a.Description, a.Required, !a.Required && !a.Output
-	computed, sensitive := a.Output || a.Default != nil || a.DefaultFrom != "", a.Sensitive || a.WriteOnly
+	computed, sensitive := a.Output || a.Shared || a.Default != nil || a.DefaultFrom != "", a.Sensitive || a.WriteOnly
 	switch a.Kind {
 	case kindObject:
 		return schema.SingleNestedAttribute{MarkdownDescription: text, Required: required, Optional: optional, Computed: computed,

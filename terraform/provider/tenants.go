@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -14,6 +15,13 @@ import (
 
 	"spillway.example/go/spillway"
 	pb "spillway.example/go/spillwayv1"
+)
+
+const (
+	storeSigningSecret = "store_signing_secret"
+	signingSecret      = "signing_secret"
+	deleteWaiting      = "delete_waiting"
+	updateMask         = "update_mask" // only in the values of an update; without it, all fields are written
 )
 
 var endpointNumber = regexp.MustCompile(`#\d+$`)
@@ -40,20 +48,24 @@ func (tenants) get(ctx context.Context, c *cluster, values object) (*stored, err
 	return &stored{message: response.GetTenant()}, err
 }
 
-// create looks first, since nodes have no call that only creates a tenant.
+// create takes over a leftover, and refuses any other settings that the tenant has.
 func (t tenants) create(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error) {
-	switch _, err := t.get(ctx, c, values); status.Code(err) {
-	case codes.NotFound:
-		return t.update(ctx, c, values, message)
-	case codes.OK:
-		return nil, status.Errorf(codes.AlreadyExists, "%q already has settings in %q", values["name"], values["destination"])
-	default:
+	tenant := message.(*pb.Tenant)
+	switch found, err := t.get(ctx, c, values); {
+	case status.Code(err) == codes.NotFound:
+		tenant.MustNotExist = c.hasLevel(createOnlyLevel)
+	case err != nil:
 		return nil, err
+	case isLeftover(found.message):
+		takeOver(found.message.(*pb.Tenant), tenant, values)
+	default:
+		return nil, status.Errorf(codes.AlreadyExists, "%q already has settings in %q", values["name"], values["destination"])
 	}
+	return t.update(ctx, c, values, tenant)
 }
 
 func (t tenants) update(ctx context.Context, c *cluster, values object, message proto.Message) (*stored, error) {
-	change, err := replaceTenant(ctx, c, values, message, false)
+	change, err := patchTenant(ctx, c, values, message, false)
 	if err != nil {
 		return nil, err
 	}
@@ -65,11 +77,36 @@ func (t tenants) update(ctx context.Context, c *cluster, values object, message 
 		}
 	}
 	made.warnings = change.GetWarnings()
+
+	destination := textOf(values["destination"])
+	switch secret := change.GetSigningSecrets()[destination]; {
+	case values[storeSigningSecret] == true:
+		if secret = cmp.Or(secret, textOf(values[signingSecret])); secret != "" {
+			made.beside = object{signingSecret: secret}
+		}
+	case secret != "":
+		made.warnings = append(made.warnings, fmt.Sprintf("http.signing_secrets: the new URL has its own signing secret, which is not in "+
+			"the state. To get one that the receiver can verify, run: spillway secret rotate %q %q", destination, values["name"]))
+	}
 	return made, nil
 }
 
+// changedFields returns the update mask for a plan. Stored credentials count as entered again if they are written back, so it leaves out
+// what does not change. It always has `policy`, which only operators set, as an empty mask has another meaning.
+func (a *attribute) changedFields(config, prior, plan object) []any {
+	mask := []any{"policy"}
+	writesSecrets := rotates(prior, plan) || config[moveCredentials] == true || !equal(prior[secretNames], plan[secretNames])
+	for _, child := range a.Attributes {
+		name := child.Name
+		if name == child.Proto && !child.Replaces && child.differs(config[name], prior[name], plan[name]) || name == "http" && writesSecrets {
+			mask = append(mask, name)
+		}
+	}
+	return mask
+}
+
 func (tenants) unchanged(ctx context.Context, c *cluster, values object, _, inClear proto.Message) (bool, error) {
-	change, err := replaceTenant(ctx, c, values, inClear, true)
+	change, err := patchTenant(ctx, c, object{"destination": values["destination"]}, inClear, true)
 	if code := status.Code(err); code == codes.InvalidArgument || code == codes.Aborted {
 		return false, nil
 	}
@@ -93,12 +130,7 @@ func (tenants) try(ctx context.Context, c *cluster, t trial) error {
 		}
 	})
 	if !unsettled {
-		change, err := replaceTenant(ctx, c, t.values, t.message, true)
-		if backlog := change.GetBacklog(); backlog.GetRemovedMax() > 0 {
-			t.warn("This change deletes waiting events", fmt.Sprintf("It deletes up to %d of the tenant's %d waiting events. To keep "+
-				"them, wait until they are delivered, or first make the same change of `events` or `filter` with "+
-				"`spillway tenant apply --later-events-only`.", backlog.GetRemovedMax(), backlog.GetWaiting()))
-		}
+		_, err := patchTenant(ctx, c, t.values, t.message, true)
 		switch status.Code(err) {
 		case codes.InvalidArgument:
 			return &refused{spillway.Field(err), refusal(err)}
@@ -169,89 +201,21 @@ func tryParts(ctx context.Context, c *cluster, place string, tenant *pb.Tenant) 
 	return nil
 }
 
-func (t tenants) checkEmpty(ctx context.Context, c *cluster, values object) error {
-	name := textOf(values["name"])
-	found, err := t.get(ctx, c, values)
-	if err != nil {
-		return err
+// patchTenant stores or tries a tenant. UpdateTenants would ignore the etag.
+func patchTenant(ctx context.Context, c *cluster, values object, message proto.Message, validateOnly bool) (*pb.TenantChange, error) {
+	request := &pb.PatchTenantsRequest{
+		Destination: textOf(values["destination"]), Tenants: []*pb.Tenant{message.(*pb.Tenant)}, UpdateMask: textsOf(values[updateMask]),
+		Remove: removedPaths(values), MoveCredentials: values[moveCredentials] == true, ValidateOnly: validateOnly,
+		DeleteWaiting: values[deleteWaiting] == true,
+		// Nodes that are not upgraded yet need this.
+		LaterEventsOnly: values[deleteWaiting] != true,
 	}
-	if http := found.message.(*pb.Tenant).GetHttp(); len(http.GetDropFields())+len(http.GetHashFields()) > 0 {
-		return hasFieldRules(name)
+	if request.UpdateMask == nil {
+		request.UpdateMask = []string{"*"}
 	}
-	return ensureEmpty(ctx, c, textOf(values["destination"]), &name, false)
-}
-
-func hasFieldRules(tenant string) error {
-	return notEmpty(fmt.Errorf("%q has field rules, and without them its events can be delivered with the hidden fields; "+
-		"stop its events, and remove the rules first", tenant))
-}
-
-// replaceTenant patches all fields, as UpdateTenants would ignore the etag.
-func replaceTenant(ctx context.Context, c *cluster, values object, message proto.Message, validateOnly bool) (*pb.TenantChange, error) {
-	response, err := c.admin.PatchTenants(ctx, &pb.PatchTenantsRequest{Destination: textOf(values["destination"]),
-		Tenants: []*pb.Tenant{message.(*pb.Tenant)}, UpdateMask: []string{"*"}, ValidateOnly: validateOnly})
+	response, err := c.admin.PatchTenants(ctx, request)
 	if err != nil {
 		return nil, err
 	}
 	return response.GetChanges()[0], nil
-}
-
-func (tenants) remove(ctx context.Context, c *cluster, values object) error {
-	destination, name := textOf(values["destination"]), textOf(values["name"])
-	// NotFound is for the source of a route, which has no messages.
-	if err := ensureEmpty(ctx, c, destination, &name, values[forceDestroy] == true); err != nil && status.Code(err) != codes.NotFound {
-		return err
-	}
-	_, err := c.admin.DeleteTenants(ctx, &pb.DeleteTenantsRequest{Destination: destination, Tenants: []string{name},
-		DeleteFieldRules: values[forceDestroy] == true})
-	if spillway.Field(err) == "delete_field_rules" {
-		return hasFieldRules(name)
-	}
-	return err
-}
-
-// ensureEmpty fails if a tenant has messages or dead letters, or purges them. Without its settings, they would go to the destination's
-// own URL. Nil stands for all tenants.
-func ensureEmpty(ctx context.Context, c *cluster, destination string, tenant *string, purge bool) error {
-	waiting, err := c.admin.PurgeMessages(ctx, &pb.PurgeMessagesRequest{
-		Destination: destination, Tenant: tenant, WholeTenant: tenant != nil, WholeDestination: tenant == nil, ValidateOnly: !purge,
-	})
-	if err != nil {
-		return err
-	}
-	dead, err := c.admin.PurgeDeadLetters(ctx, &pb.PurgeDeadLettersRequest{
-		Destination: destination, Tenant: tenant, WholeTenant: tenant != nil, WholeDestination: tenant == nil, ValidateOnly: !purge,
-	})
-	if err != nil || purge || waiting.GetMessages()+dead.GetDeadLetters() == 0 {
-		return err
-	}
-	counts := fmt.Sprintf("%d messages and %d dead letters", waiting.GetMessages(), dead.GetDeadLetters())
-	if tenant == nil {
-		return notEmpty(fmt.Errorf("%q has %s; purge them first", destination, counts))
-	}
-	return notEmpty(fmt.Errorf("%q has %s in %q; purge them first", *tenant, counts, destination))
-}
-
-// removeAllTenants removes the settings of all tenants of a destination or route.
-func removeAllTenants(ctx context.Context, c *cluster, destination string) error {
-	request := &pb.ListTenantsRequest{Destination: destination, PageSize: pageSize}
-	for {
-		page, err := c.admin.ListTenants(ctx, request)
-		if err != nil {
-			return err
-		}
-		var names []string
-		for _, tenant := range page.GetTenants() {
-			names = append(names, tenant.GetName())
-		}
-		if names != nil {
-			deletion := &pb.DeleteTenantsRequest{Destination: destination, Tenants: names, DeleteFieldRules: true}
-			if _, err := c.admin.DeleteTenants(ctx, deletion); err != nil {
-				return err
-			}
-		}
-		if request.PageToken = page.GetNextPageToken(); request.PageToken == "" {
-			return nil
-		}
-	}
 }

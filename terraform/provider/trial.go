@@ -99,20 +99,23 @@ func (r *managed) try(ctx context.Context, config, prior object, diags *diag.Dia
 		t.message, t.values = t.fresh, r.schema.withRemovals(guess, prior, t.values)
 		found, err := r.api.get(ctx, c, t.values)
 		switch code := status.Code(err); {
+		case code == codes.OK && prior == nil && isLeftover(found.message):
+			takeOver(found.message.(*pb.Tenant), t.message.(*pb.Tenant), t.values)
 		case code == codes.OK && prior == nil:
 			if c.outlook.locked(func() { c.outlook.changes[it] = false }); !inState {
 				t.warn("The "+r.schema.Name+" exists already", "The apply will fail unless it destroys the existing one first. To manage the existing one, import it.")
 			}
 			return nil
 		case code == codes.OK:
-			if t.message, err = r.schema.request(found.message, guess, prior, t.values); err != nil {
-				return err
-			}
-		case code != codes.NotFound && code != codes.InvalidArgument: // the trial names a wrong name
-			return err
+			t.values, t.message, err = r.updateOf(ctx, found.message, guess, prior, t.values)
+		case code == codes.NotFound || code == codes.InvalidArgument: // the trial names a wrong name
+			err = nil
+		}
+		if err == nil {
+			err = api.try(ctx, c, t)
 		}
 		var verdict *refused
-		if err = api.try(ctx, c, t); !errors.As(err, &verdict) {
+		if !errors.As(err, &verdict) {
 			return err
 		}
 		at := r.schema.locate(verdict.field, config).String()

@@ -81,6 +81,13 @@ func objectOf(value any) object { found, _ := value.(object); return found }
 func listOf(value any) []any    { found, _ := value.([]any); return found }
 func textOf(value any) string   { found, _ := value.(string); return found }
 
+func textsOf(list any) (texts []string) {
+	for _, one := range listOf(list) {
+		texts = append(texts, textOf(one))
+	}
+	return texts
+}
+
 func element(list any, i int) any {
 	if elements := listOf(list); i < len(elements) {
 		return elements[i]

@@ -185,7 +185,7 @@ async def test_the_hub_of_the_example(
             replace(before[0], http=replace(before[0].http, mapping=None)), remove=["http.mapping"]
         )
         await admin.update_route(replace(before[2], dedup_window=60))
-        await admin.subscribe("track", "acme", "crm")
+        await admin.patch_tenants("track", [Tenant("acme")], ["subscriptions.hooks"])
         await admin.patch_tenants("hooks", [Tenant("acme", Endpoint(f"{url}/hooks/Other-2"))])
         await admin.patch_tenants("analytics", [Tenant("acme")], ["http.headers"])
         await admin.delete_tenants("crm", ["beta"])
@@ -218,14 +218,17 @@ async def test_the_hub_of_the_example(
                 hub.read_text(),
             )
         )
-        del customers["beta"]["tools"]["crm"]
+        customers["beta"]["tools"]["crm"] = {"disabled": True}
         tofu.environment["TF_VAR_customers"] = json.dumps(customers)
         assert tofu.apply() == {
             "destination.warehouse": "delete",
             "route.track": "update",
-            'tenant.crm["beta"]': "delete",
             'tenant.subscriptions["beta"]': "update",
         }
+        assert (await admin.get_tenant("crm", "beta")).disabled and tofu.plan() == {}
+        for name in ("analytics", "crm", "hooks"):
+            await admin.purge(name, whole_destination=True)
+        assert set(tofu.apply("-destroy").values()) == {"delete"}
         tofu.run("fmt", "-check", str(MODULE / "example"))
 
 
@@ -283,7 +286,7 @@ def targets(folder: Path) -> list[dict[str, Any]]:
         )
         .decode()
     )
-    every = without(other_value(Field("", "HttpTarget")), "signing_secret_ends")
+    every = without(other_value(Field("", "HttpTarget")), *load("terraform").OUTPUTS)
     every["hash_key"] = SECRET * 4
     oauth2 = every["oauth2"] | {
         "token_url": "https://a.example/token",
@@ -414,7 +417,9 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
             "http": {
                 name: value
                 for name, value in (
-                    http | {"description": "Orders", "imported_from": "svix:ep_1"}
+                    http
+                    | {"description": "Orders", "imported_from": "svix:ep_1"}
+                    | ({"inherits_credentials": True} if i == 0 else {})
                 ).items()
                 if name.removesuffix("_wo") in of_tenants
             },
@@ -555,19 +560,24 @@ async def test_every_field_goes_round_trip(tofu: Tofu, client: Client, tmp_path:
     }
     destinations["d0"]["http"]["signing_secrets"] = []
     del destinations["d3"]["http"]
-    tenants = {label: {"name": one["name"]} for label, one in tenants.items()}
-    tenants["t0"] |= {"limit": {}, "http": {"signing_secrets": []}, "secrets_version": 2}
-    for one in destinations.values():
-        one["remove"] = list(ALL_PROTECTIONS)
+    # What a customer can change needs an empty value.
+    tenants = {
+        label: {"name": one["name"], "disabled": False, "filter": "", "http": {"description": ""}}
+        for label, one in tenants.items()
+    }
+    for one in tenants.values():
+        one["secrets_version"] = 2
+    tenants["t0"]["limit"] = {}
+    tenants["t0"]["http"] |= {"signing_secrets": [], "inherits_credentials": False}
+    for one in (*destinations.values(), *tenants.values()):
+        one["remove"] = [*ALL_PROTECTIONS, "credentials"]
     write()
     tofu.apply()
-    for one in destinations.values():
+    for one in (*destinations.values(), *tenants.values()):
         del one["remove"]
-    del (
-        tenants["t0"]["http"],
-        tenants["t0"]["secrets_version"],
-        destinations["d0"]["secrets_version"],
-    )
+    for one in tenants.values():
+        del one["http"], one["secrets_version"]
+    del destinations["d0"]["secrets_version"]
     # The key outlasts its rules, so that hashes stay the same if they come back.
     tenants["t0"]["http"] = {"hash_key": https[0]["hash_key"]}
     destinations["d0"]["http"] |= tenants["t0"]["http"]
@@ -582,7 +592,7 @@ def test_no_policy_field_is_named_in_go() -> None:
     source = "".join(
         re.sub(r"//.*", "", path.read_text())
         for path in MODULE.rglob("*.go")
-        if path.stem not in ("tokens", "tenants", "catalog")
+        if path.stem not in ("tokens", "tenants", "tenant_deletion", "catalog")
     )
     fields = [field for table in kinds.FIELDS.values() for field in table]
     # Every attribute of the schema has these.

@@ -103,7 +103,7 @@ def test_other_misspellings_get_a_warning_where_the_default_widens(tofu):
         "\nlimit.messages_per_second: no limit",
     ]
     assert [one for one in always + once if one not in warned(tofu)] == []
-    assert "withhold_from_tenants" not in warned(tofu) and "burst" not in warned(tofu)
+    assert "burst" not in warned(tofu)
     assert apply() == {} and [one for one in always + once if one in warned(tofu)] == always
 
     scope |= {"destinations": "*", "tenants": "*", "tenant": "acme"}
@@ -319,8 +319,13 @@ async def test_a_plan_refuses_nothing_that_the_same_apply_allows(tofu, client):
         for name, one in tenants.items()
     }
     tofu.write(destination={"d": destination}, route=routes, tenant=filtering)
-    tofu.plan()
-    assert "up to 1 of" in warned(tofu)
+    assert tofu.plan() == {"tenant.second": "update"}  # It applies to later events.
+    filtering["second"]["http"] = {"url": URL, "mapping": {"format": "text", "filter": "false"}}
+    tofu.write(destination={"d": destination}, route=routes, tenant=filtering)
+    assert faults(tofu) == {"second": "http.mapping.filter"} and "up to 1 of" in tofu.said()
+    filtering["second"]["delete_waiting"] = True
+    tofu.write(destination={"d": destination}, route=routes, tenant=filtering)
+    assert tofu.plan() == {"tenant.second": "update"}
     tofu.write(destination={"d": destination}, route=routes, tenant=tenants)
     tofu.plan("-destroy")
     assert '"grows" has 1 messages' in warned(tofu) and '"acme#2" has 1 messages' in warned(tofu)

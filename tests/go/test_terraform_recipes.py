@@ -207,7 +207,7 @@ async def test_the_file_lies_over_the_recipe(tofu, client):
     )
 
     own |= {"recipe": "firehose", "recipe_values": {"region": "eu-west-1", "stream": "s"}}
-    own["remove"] = list(ALL_PROTECTIONS)
+    own |= {"remove": [*ALL_PROTECTIONS, "credentials"], "secrets_version": 2}
     each = {"name": "each", "http": {"url_per_tenant": True}, "remove": own["remove"]}
     first, second = await apply()
     assert (first.http.url, set(first.http.headers)) == (
