@@ -62,7 +62,7 @@ async def test_older_programs_send_no_credentials_to_a_customer(
             (tmp_path / "tenants.jsonl").write_bytes(
                 await asyncio.to_thread(old, "tenant", "export", "hooks")
             )
-            await client.admin.delete_tenants("hooks", ["acme"])
+            await client.admin.delete_tenants("hooks", ["acme"], remove=["http"])
             await asyncio.to_thread(
                 old, "tenant", "apply", "hooks", "-f", str(tmp_path / "tenants.jsonl")
             )

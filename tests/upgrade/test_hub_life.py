@@ -1,4 +1,4 @@
-"""Runs the hub of docs/operate/hub.md through its life. The release 0.7.0 sets it up, and this
+"""Runs the hub of docs/operate/hub.md through its life. The release 0.8.0 sets it up, and this
 version upgrades it, backs it up, and restores it after the loss of its machine."""
 
 from __future__ import annotations
@@ -26,14 +26,17 @@ from tests.waiting import block_until
 PROGRAMS = ("node", "web", "dispatcher", "archiver", "loader")
 OPTIONS = {"node": " ".join(SMALL_NODE), "archiver": "--every 200ms", "loader": "--every 1s"}
 API_KEY = marker("the customer's API key")
-LEVEL_PIN = "feature_level_max = 7\n"
+OPERATORS_TOKEN = marker("the operator's token for the CRM")
+LEVEL_PIN = "feature_level_max = 8\n"
 
 
 class Life:
     """Does what the operator and the customer `acme` do."""
 
-    def __init__(self, hub, release, receiver, elsewhere):
-        self.hub, self.release, self.receiver = hub, release, receiver
+    def __init__(self, hub, release, receiver, own_server, elsewhere):
+        """`own_server` is a receiver with another origin, for the URLs of other tenants."""
+        self.hub, self.release, self.receiver, self.own_server = hub, release, receiver, own_server
+        self.own_url = str(own_server.server.make_url("/"))
         self.backups, self.seal_keys = elsewhere / "backups", elsewhere / "seal-keys.pem"
         self.old_environment = hub.environment | release.env
         self.accepted = set()
@@ -75,6 +78,26 @@ class Life:
         assert status == 200, answer
         return answer["secret"]
 
+    def token_sent_for(self, tenant):
+        """Sends an event to a tenant's own URL, and returns the token that comes with it."""
+        body = {"number": len(self.own_server.requests)}
+        assert self.hub.request(f"/v1/send/crm?tenant={tenant}", body)[0] == 200
+
+        def arrived():
+            return [one for text, one in self.own_server.requests if json.loads(text) == body]
+
+        block_until(arrived)
+        return arrived()[0].get("X-Token")
+
+    def settings(self):
+        """Returns what the node has stored, as the running web server shows it."""
+        places = ("crm", "parquet", "events")
+        return [
+            self.hub.call("ListDestinations"),
+            self.hub.call("ListRoutes"),
+            *(self.hub.call("ListTenants", destination=name, secrets=True) for name in places),
+        ]
+
     def delivered(self):
         return {json.loads(body)["messageId"] for body in self.receiver.bodies("acme")}
 
@@ -102,24 +125,38 @@ class Life:
         return b"".join(gzip.decompress(path.read_bytes()) for path in objects)
 
 
+def assert_contains(new, old):
+    """Compares JSON, in which this version has more fields."""
+    if isinstance(old, dict):
+        for name, value in old.items():
+            assert_contains(new[name], value)
+    elif isinstance(old, list):
+        for pair in zip(new, old, strict=True):
+            assert_contains(*pair)
+    else:
+        assert new == old
+
+
 def set_up_with_the_release(life):
     hub = life.hub
-    url = f"https://{hub.address}"
-    life.old_command("init", url, *hub.init_flags, "--no-users", "--behind-proxy")
+    url, backups = f"https://{hub.address}", ("--backup-to", str(life.backups))
+    life.old_command("init", url, *hub.init_flags, "--no-users", "--behind-proxy", *backups)
     shutil.copy(hub.config / "seal-keys.pem", life.seal_keys)
     for program, options in OPTIONS.items():
         (hub.config / f"{program}.env").write_text(f"OPTIONS={options}\n")
-    with (hub.config / "tokens.toml").open("a") as tokens:
-        tokens.write("# The operator's own last line, without a line break.")
     life.start(life.release.level, old=True)
 
     crm = ("--url", str(life.receiver.server.make_url("/")), "--allow-private")
+    for setting in (f"http.headers.X-Token={OPERATORS_TOKEN}", "http.mapping.filter=true"):
+        crm += ("--with", setting)
+    own_filter = ("--with", "http.mapping.filter=has(event.number)")
     for command in (
         ("destination", "apply", "archive", "--unordered"),
         ("route", "create", "events", "archive"),
         ("destination", "apply", "crm", *crm),
         ("route", "add", "events", "crm", "--by-subscription"),
         ("subscribe", "events", "acme", "crm"),
+        ("tenant", "apply", "crm", "beta", "--url", life.own_url, *own_filter),
         ("destination", "apply", "--recipe", "parquet"),
         ("tenant", "apply", "parquet", "acme", "--url=dir://acme"),
     ):
@@ -129,37 +166,48 @@ def set_up_with_the_release(life):
     link = life.old_command("token", "link", "acme", "--write-keys")
     life.link = re.search(r"token=([\w-]+)", link)[1]
     life.key = life.new_key()
-    assert life.track("with-0.7.0") == life.track("of-bob", "bob") == 200
+    assert life.track("with-0.8.0") == life.track("of-bob", "bob") == 200
     life.wait_until_all_has_arrived()
+    assert life.token_sent_for("beta") == OPERATORS_TOKEN
 
 
 def upgrade_go_back_and_upgrade_again(life):
     hub, settings = life.hub, life.hub.config / "node.toml"
-    assert "spillway hub upgrade" in hub.run("check", code=None)
+    stored = life.settings()
     settings.write_text(settings.read_text() + LEVEL_PIN)
     life.stop()
     before = {
         path: path.read_bytes() for path in hub.directory.glob("etc/**/*.*") if path.is_file()
     }
-    upgrade = ("hub", "upgrade", "--root", str(hub.directory))
-    assert "keeps all events" in hub.run(*upgrade, "--backup-to", str(life.backups))
-    assert "up to date" in hub.run(*upgrade)
-    assert [path.name for path, old in before.items() if path.read_bytes() != old] == [
-        "tokens.toml"
-    ]
-    assert (hub.config / "tokens.toml").read_bytes().startswith(before[hub.config / "tokens.toml"])
+    assert "spillway-scrub.timer" in hub.run("hub", "upgrade", "--root", str(hub.directory))
+    assert all(path.read_bytes() == old for path, old in before.items())
 
     for message_id, old in (("on-trial", False), ("gone-back", True)):
         life.start(life.release.level, old=old)
         assert life.track(message_id) == 200
         life.wait_until_all_has_arrived()
+        assert life.token_sent_for("beta") == OPERATORS_TOKEN
         life.stop()
 
     settings.write_text(settings.read_text().replace(LEVEL_PIN, ""))
     life.start(LEVEL_MAX)
+    assert_contains(life.settings(), stored)
     support = ("--token-file", str(hub.config / "tokens/support.token"))
     assert "crm" in hub.run("destination", "list", *support)
     assert "admin" in hub.run("erase", "acme", "--key=bob", "--yes", *support, code=None)
+
+
+def decide_what_the_upgrade_has_left_open(life):
+    """A URL that inherited the operator's token keeps it as a grant, and a new one gets none."""
+    hub = life.hub
+    hub.run("tenant", "apply", "crm", "gamma", "--url", life.own_url)
+    assert life.token_sent_for("beta") == OPERATORS_TOKEN and life.token_sent_for("gamma") is None
+    said = hub.run("check", code=None)
+    assert "[granted-credentials] beta: " in said and "[tenant-filters] beta: " in said
+
+    hub.run("tenant", "apply", "crm", "beta", "--with", "http.inherits_credentials=false")
+    assert "granted-credentials" not in hub.run("check", code=None)
+    block_until(lambda: life.token_sent_for("beta") is None)
 
 
 def erase_a_user_and_run_the_timers(life):
@@ -167,9 +215,9 @@ def erase_a_user_and_run_the_timers(life):
     hub.run("erase", "acme", "--key=bob", "--yes")
     life.accepted.remove("of-bob")
     life.wait_until_all_has_arrived()
-    hub.run("scrub", str(hub.directory / "var/lib/spillway-archive"))
+    hub.run_job("scrub")  # The release's timer works until the operator removes it.
     assert b"of-bob" not in life.archived()
-    assert "keep all events" in hub.run_job("expire")
+    assert "expired the events before" in hub.run_job("expire")
 
     # One event is only in the node's queues, and another has left them for the archive.
     hub.run("pause", "crm")
@@ -182,7 +230,12 @@ def erase_a_user_and_run_the_timers(life):
     assert "no backup yet" in hub.run("check", code=None)
     assert "written: " in hub.run_job("backup")
     assert "no backup" not in hub.run("check", code=None)
-    secrets = [API_KEY, hub.token_of("operator"), life.seal_keys.read_text().splitlines()[2][-40:]]
+    secrets = [
+        API_KEY,
+        OPERATORS_TOKEN,
+        hub.token_of("operator"),
+        life.seal_keys.read_text().splitlines()[2][-40:],
+    ]
     assert not files_with(life.backups, *secrets)
 
 
@@ -221,19 +274,20 @@ def lose_the_machine_and_restore(life):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("previous", PARAMETERS[5:6], indirect=True)  # the first one with `init`
+@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
 async def test_a_hub_is_upgraded_backed_up_and_restored(previous, tmp_path):
     """All that the hub accepted before its backup is delivered and loaded, and the customer's link,
-    keys, secrets and warehouse work afterwards."""
+    keys, secrets and warehouse work afterwards. The upgrade keeps all settings."""
 
     def live():
         with closing(Hub(tmp_path / "machine", https=False)) as hub:
-            life = Life(hub, previous, receiver, tmp_path)
+            life = Life(hub, previous, receiver, own_server, tmp_path)
             set_up_with_the_release(life)
             upgrade_go_back_and_upgrade_again(life)
+            decide_what_the_upgrade_has_left_open(life)
             erase_a_user_and_run_the_timers(life)
             lose_the_machine_and_restore(life)
 
-    receiver = Receiver()
-    async with receiver.server:
+    receiver, own_server = Receiver(), Receiver()
+    async with receiver.server, own_server.server:
         await asyncio.to_thread(live)

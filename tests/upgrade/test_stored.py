@@ -6,7 +6,9 @@ from __future__ import annotations
 import asyncio
 import os
 import subprocess
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import aiohttp
 import pytest
@@ -32,7 +34,7 @@ async def send(
             assert response.ok, await response.text()
 
 
-async def stored(client: Client) -> list[object]:
+async def stored(client: Client) -> list[Any]:
     """Returns what a cluster keeps of the destination."""
     admin = client.admin
     return [
@@ -87,6 +89,10 @@ async def test_what_a_release_stored_opens_whole(previous: Release, tmp_path: Pa
             await until(delivered, "tenant a has its messages")
             before = await stored(client)
             assert all(before)
+        # What an operator's URL inherited without a word is now a grant.
+        before[1] = [
+            replace(one, http=replace(one.http, inherits_credentials=True)) for one in before[1]
+        ]
         await asyncio.to_thread(
             subprocess.run,
             [*SPILLWAY, "backup", backup, "-a", node.address],

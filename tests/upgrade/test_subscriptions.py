@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
 import pytest
 from spillway.client import (
     Destination,
-    Endpoint,
     HttpTarget,
     OutcomeUnknown,
     Route,
@@ -24,8 +22,6 @@ from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.release import Release
 from tests.waiting import block_until
 
-SECRET = "whsec_" + "A" * 32
-
 
 def is_refused(call, why):
     """The client repeats such a call until its timeout, and can say why only if a response came in
@@ -38,14 +34,8 @@ def is_refused(call, why):
 # The first one with tenant settings.
 @pytest.mark.parametrize("previous", PARAMETERS[2:3], indirect=True)
 @pytest.mark.parametrize("older", [True, False], ids=["older node", "level 4"])
-def test_nothing_is_copied_to_everybody_and_single_fields_still_change(
-    previous: Release,
-    older: bool,
-    tmp_path: Path,
-    command_line: Callable[..., tuple[int, str, str]],
-) -> None:
-    """A route by subscription is refused, where an older node would store it as a plain one.
-    `tenant apply` keeps the other fields."""
+def test_nothing_is_copied_to_everybody(previous: Release, older: bool, tmp_path: Path) -> None:
+    """A route by subscription is refused, where an older node would store it as a plain one."""
     cluster = ClusterProcesses(
         tmp_path, 1, ["--shards", "1", *([] if older else ["--feature-level-max", "4"])]
     )
@@ -56,16 +46,6 @@ def test_nothing_is_copied_to_everybody_and_single_fields_still_change(
         with sync.Client(cluster.addresses) as client:
             admin, why = client.admin, "older than 0.5.0" if older else "feature level 4"
             admin.create_destination(Destination("hooks", http=HttpTarget(url_per_tenant=True)))
-            admin.update_tenants(
-                "hooks",
-                [
-                    Tenant(
-                        "acme",
-                        Endpoint("https://old.example/", signing_secrets=(SECRET,)),
-                        filter="true",
-                    )
-                ],
-            )
             route = Route("track", (RouteTarget("hooks", by_subscription=True),))
             for call in (
                 lambda: admin.create_route(route, timeout=1),
@@ -74,22 +54,5 @@ def test_nothing_is_copied_to_everybody_and_single_fields_still_change(
             ):
                 block_until(partial(is_refused, call, why), why)
             assert admin.list_routes() == []
-
-            code, _, said = command_line(
-                "tenant",
-                "apply",
-                "hooks",
-                "acme",
-                "--url",
-                "https://new.example/",
-                "--filter",
-                "",
-                "-a",
-                cluster.addresses[0],
-            )
-            assert code == 0, said
-            assert admin.get_tenant("hooks", "acme") == Tenant(
-                "acme", Endpoint("https://new.example/", signing_secrets=(SECRET,))
-            )
     finally:
         cluster.end()

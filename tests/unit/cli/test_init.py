@@ -4,6 +4,7 @@ runs the hub that it writes."""
 from __future__ import annotations
 
 import pytest
+from spillway.cli.commands.init.contents import SUPPORT, token_table
 
 from testkit.bridge import LAUNCHER
 
@@ -118,6 +119,17 @@ def test_an_upgrade_follows_the_operators_edits_and_sets_no_limit_by_itself(
     assert "spillway-scrub.timer" in said
     assert " --directory /mnt/tables " in (units / "spillway-expire.service").read_text()
     assert options_of(root, "expire") == ""
+
+
+def test_an_upgrade_appends_a_missing_token_for_support(init, root, command_line):
+    assert init(URL)[0] == 0
+    tokens = root / "etc/spillway/tokens.toml"
+    before = tokens.read_text().replace(token_table(SUPPORT), "") + "# No line break follows."
+    tokens.write_text(before)
+    (root / "etc/spillway/tokens/support.token").unlink()
+    assert command_line("hub", "upgrade", "--root", str(root))[0] == 0
+    assert tokens.read_text() == f"{before}\n{token_table(SUPPORT)}"
+    assert (root / "etc/spillway/tokens/support.token").exists()
 
 
 def test_an_upgrade_needs_a_hub(root, command_line):
