@@ -4,8 +4,8 @@ Two single nodes get the same calls in turns, so a change of the machine's speed
 events are small, go to a route, and are not consumed, so the ids have their largest share of the
 cost. The CPU time is that of the whole process, with RocksDB's flushes and compactions.
 
-Compactions come in bursts, and only the rows with large calls send enough events to average them.
-So a row with small calls is charged what RocksDB's threads took for an event in the row `expiring`.
+Compactions come in bursts, which a row with few events would get whole or not at all. So their time
+is spread over all new events.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import grpc
@@ -35,8 +36,8 @@ RSS_BYTES_MAX = 1 << 30  # what the production checklist gives a node
 ROUTE, DESTINATION = "events", "tool"
 TENANTS, KEYS = 200, 10_000
 CALL_EVENTS = 500
-# The rows with small calls: the events in a call, and the part of `events` that the row sends.
-SMALL_CALLS = {"single": (1, 200), "batch": (20, 20)}
+# The rows with new ids: the events in a call, and the part of `events` that the row sends.
+NEW_IDS = {"single": (1, 200), "batch": (20, 20), "bulk": (CALL_EVENTS, 1)}
 PAYLOAD = b"x" * 100
 CALL_SECONDS = 120.0
 # A node has finished its compactions when it uses less of a core than this.
@@ -68,7 +69,7 @@ def prepare(directory: Path, ids: int, events: int) -> None:
 
 
 def compare(directory: Path, events: int) -> dict[str, Any]:
-    """Sends new ids while old ones expire, then new ids alone, and then duplicates of old ids."""
+    """Sends new ids while old ones expire, and then duplicates of old ids."""
     store_bytes, rows = tree_bytes(directory / "full"), {}
     with ExitStack() as stack:
         nodes = {
@@ -77,26 +78,31 @@ def compare(directory: Path, events: int) -> dict[str, Any]:
         # This warms the caches, and gives the empty node the ids that are repeated later.
         _send({"empty": nodes["empty"]}, _repeated(events))
         _send(nodes, range(-events // 20, 0))
-        for i, (row, (size, part)) in enumerate(SMALL_CALLS.items(), 3):
+        for i, (row, (size, part)) in enumerate(NEW_IDS.items(), 3):
             rows[row] = _send(nodes, range(i * events, i * events + events // part), size)
-        rows["expiring"] = _send(nodes, range(events))
-        rows["new"] = _send(nodes, range(events, 2 * events))
+        _spread_background(rows, list(nodes))
         rows["duplicates"] = _send(nodes, _repeated(events), duplicates=True)
         peak_rss = {name: peak_rss_bytes(node.pids["n1"]) for name, node in nodes.items()}
 
     errors = []
     for row, found in rows.items():
-        if row in SMALL_CALLS:
-            for name in nodes:
-                background = f"{name}_background_us"
-                found[f"{name}_us"] += rows["expiring"][background] - found[background]
-                found[background] = rows["expiring"][background]
         found["ratio"] = round(found["full_us"] / found["empty_us"], 2)
         if found["ratio"] > RATIO_MAX:
             errors.append(f"{row}: an event costs {found['ratio']} times as much")
     if peak_rss["full"] > RSS_BYTES_MAX:
         errors.append(f"the node took {peak_rss['full']} bytes of memory")
     return {"store_bytes": store_bytes, "peak_rss": peak_rss, **rows, "errors": errors}
+
+
+def _spread_background(rows: dict[str, dict[str, float]], names: list[str]) -> None:
+    """Charges every event of the rows with new ids the same time of RocksDB's threads."""
+    weights = [1 / part for _, part in NEW_IDS.values()]
+    for name in names:
+        background = f"{name}_background_us"
+        mean = fmean([rows[row][background] for row in NEW_IDS], weights)
+        for found in rows.values():
+            found[f"{name}_us"] = round(found[f"{name}_us"] - found[background] + mean, 1)
+            found[background] = round(mean, 1)
 
 
 def _send(
