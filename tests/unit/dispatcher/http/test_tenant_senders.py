@@ -651,6 +651,8 @@ async def deliver(courier, tenant, **own):
     broker.put(courier.target.destination, b"{}", tenant=tenant)
     run = broker._lease(next(iter(broker.queues.values())), 1, 1000.0)
     run.endpoint = Endpoint(**own).SerializeToString()
+    if (batch := courier.target.http.batch) is not None:
+        return await BatchCourier(courier, batch).deliver([run])
     return await deliver_run(courier, run)
 
 
@@ -681,6 +683,26 @@ async def test_an_inherited_login_that_is_missing_parks_only_its_users_however_m
     for api.now in range(30):
         assert await deliver(courier, f"t{api.now}") is Action.STOP_TENANT
     assert await deliver(courier, "acme", **own) is Action.ACK
+
+
+@pytest.mark.parametrize("batch", [None, Batch()])
+@pytest.mark.parametrize("mapping", [None, HttpMapping(body="event")])
+@pytest.mark.parametrize(
+    ("fields", "parts"),
+    [({"credentials_generation": 7}, ()), ({"headers": {"X-Key": "ours"}}, ["headers.x-key"])],
+    ids=["left behind", "in conflict"],
+)
+async def test_held_tenants_wait_and_spend_neither_attempts_nor_the_destinations_breaker(
+    api, fields, parts, mapping, batch
+):
+    """STOP_TENANT gives the message back without counting an attempt."""
+    courier = courier_of(api, local(api.url, mapping=mapping, batch=batch, **fields))
+    own = {"headers": {"X-Key": "theirs"}, "set_by_customer": parts}
+    assert await deliver(courier, "plain") is Action.ACK
+    for api.now in range(200, 260):
+        assert await deliver(courier, f"t{api.now % 20}", **own) is Action.STOP_TENANT
+    assert len(api.requests) == 1
+    assert await deliver(courier, "plain") is Action.ACK
 
 
 @pytest.mark.parametrize("by_receiver", [False, True])

@@ -4,14 +4,17 @@ import json
 from datetime import UTC, datetime
 
 import pytest
+from spillway.client import Endpoint, HttpMapping
 from spillway.client.files.policy_file import load_destinations
 from spillway.client.files.recipes import read_filled, recipe
+from spillway.contract.http.inheritance import effective
 from spillway.dispatcher.mapping.mapper import Mapper
-from spillway.dispatcher.mapping.parts import REQUEST, RESPONSE, Step
+from spillway.dispatcher.mapping.parts import REQUEST, RESPONSE, Filtered, Step, Verdict
 from spillway.dispatcher.mapping.runner import Runner
 from spillway.dispatcher.mapping.steps import steps_of
 from spillway.dispatcher.ports import Clocks
 
+from testkit.catalog_hub import declaration
 from tests.http_recipes import http_recipes
 from tests.unit.dispatcher.mapping.thread import Thread
 
@@ -154,6 +157,31 @@ async def test_an_ordinary_event_needs_no_worker(runner, name):
     for step in filter(None, (steps.event, steps.frame)):
         for event in EVENTS:
             await runner.evaluate(("d", "t"), step, event, VARIABLES | {"values": values})
+
+
+@pytest.mark.parametrize("name", [*NAMES, "catalog"])
+async def test_a_tenants_filter_adds_to_the_destinations_and_needs_no_worker(runner, name):
+    http = declaration("braze", "http://127.0.0.1:1").http if name == "catalog" else target(name)
+    variables = VARIABLES | {"values": {key: VALUES.get(key, "x" * 40) for key in http.values}}
+    own = """event.?userId.orValue("") == "eve" ? {"outcome": "dead_letter", "reason": "banned"}
+        : event.?userId.orValue("") != "bob" // and a comment"""
+    merged = effective(http, Endpoint(mapping=HttpMapping(filter=own))).target
+
+    async def result(http, **fields):
+        step = steps_of(http.mapping, http.batch).event
+        event = json.dumps(EVENT | {"type": "track"} | fields).encode()
+        return step and await runner.evaluate(("d", "t"), step, event, variables)
+
+    assert await result(merged, userId="eve") == Verdict("dead_letter", "banned", None)
+    assert await result(merged, userId="bob") == Filtered()
+    if not (http.mapping and http.mapping.filter):
+        return
+    # Most destinations deliver some of these, and drop or dead-letter others.
+    anonymous = {"userId": None, "anonymousId": None, "traits": {}, "context": {}}
+    for kind in ("track", "identify", "page", "group", "alias", "unknown"):
+        for fields in ({}, anonymous, {"event": ""}):
+            expected = await result(http, type=kind, **fields)
+            assert await result(merged, type=kind, **fields) == expected
 
 
 @pytest.mark.parametrize(
