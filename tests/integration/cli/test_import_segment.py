@@ -229,6 +229,23 @@ def test_later_changes_are_kept_unless_they_are_overwritten(hub, run, move, tmp_
     assert len(move(files)["unchanged"]) == 5 + 6 + 1 + 5
 
 
+def test_a_repeated_import_connects_nothing_that_a_customer_has_ended(hub, run, move):
+    """One customer has deleted its endpoint. The other has moved its own, which drops the header,
+    and then disconnected it, so that it looks like one whose header was masked."""
+    slugs, header = ("deletes", "moves"), [{"key": "X-Key", "value": "old"}]
+    settings = {"hooks": [{"hook": "https://old.example/in", "headers": header}]}
+    hooks = [destination(s, "Webhooks", "webhooks", settings, components=["SERVER"]) for s in slugs]
+    files = files_of(list(map(source, slugs)), hooks)
+    assert len(names(move(files), "created", "destination")) == 2
+    run("tenant", "delete-endpoint", "webhooks", "deletes", "--yes")
+    run("subscribe", "events", "moves", "webhooks", "--url", "https://new.example/in")
+    run("unsubscribe", "events", "moves", "webhooks")
+
+    before, report = state_of(hub), move(files)
+    assert not (report["created"] or report["changed"]) and state_of(hub) == before
+    assert len(names(report, "not_carried_over", "destination")) == 2
+
+
 def test_an_erased_source_is_not_brought_back(hub, run, move):
     exported = files_of([source("erased")], [])
     move(exported)
@@ -300,7 +317,7 @@ def test_webhooks_leave_the_endpoints_from_svix_alone(hub, run, move, tmp_path):
     }
     export = tmp_path / "svix.jsonl"
     export.write_text(json.dumps({"id": "app_1", "uid": "both", "endpoints": [endpoint]}))
-    run("import", "svix", export)
+    run("import", "svix", export, "--route", "events")
     from_svix = settings_of(hub, "webhooks", "both")
 
     url = "https://both.example/segment"
@@ -309,7 +326,7 @@ def test_webhooks_leave_the_endpoints_from_svix_alone(hub, run, move, tmp_path):
     report = move(files)
     assert names(report, "created", "destination") == ["both/webhooks#2"]
     assert names(report, "created", "write key") and accepts(hub, key_of("both"))
-    run("import", "svix", export)
+    run("import", "svix", export, "--route", "events")
     assert names(move(files, "--overwrite"), "unchanged", "destination") == ["both/webhooks#2"]
     assert settings_of(hub, "webhooks", "both") == from_svix
     assert settings_of(hub, "webhooks", "both#2")["http"]["url"] == url

@@ -15,8 +15,10 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from spillway.cli.commands.importing.svix_marks import svix_id_of
 from spillway.client import Client, Endpoint, Record, Tenant, sync
 from spillway.contract.http.seal_keys import new_key
+from spillway.contract.http.sealed import signing_secret_id
 from svix.webhooks import Webhook
 
 from tests.integration.cli import svix_api
@@ -267,7 +269,10 @@ def test_a_later_import_follows_svix_and_endpoints_keep_their_slots(hub):
     # The operator has entered one of them by hand, and the customer has an endpoint of its own.
     hub.run("subscribe", hub.route, "acme", hub.destination, "--url", "https://own.example.com/a")
     hub.run("subscribe", hub.route, "acme", f"{hub.destination}#4", "--url", second["url"])
-    hub.move(application("acme", third, second, first))
+    by_hand = hub.stored()[0]["acme#4"]
+    assert "acme#4" in dict(omissions(hub.move(application("acme", third, second, first))))
+    assert hub.stored()[0]["acme#4"].etag == by_hand.etag
+    hub.move(application("acme", third, second, first), options=["--overwrite"])
     entered = Tenant("acme#4", Endpoint(headers={"authorization": "Bearer 1"}))
     hub.admin.patch_tenants(hub.destination, [entered], as_customer=True)
 
@@ -283,25 +288,58 @@ def test_a_later_import_follows_svix_and_endpoints_keep_their_slots(hub):
         "acme#2": ["subscription.disabled"],
         "acme#4": [
             "http.headers.X-Old",
+            "http.headers.authorization",
             "http.set_by_customer",
             "http.signing_secrets[0]",
             "http.url",
             "subscription.events",
         ],
     }
-    assert omissions(report) == {("acme#3", "header Authorization")}
+    # What the customer has entered for the old URL does not go to the new one.
+    assert omissions(report) == {(name, "header Authorization") for name in ("acme#3", "acme#4")}
     endpoints, subscriptions, _ = hub.stored()
     slots = {"#2": "first", "#3": "third", "#4": "second", "#5": "fourth"}
-    assert {name: one.http.imported_from for name, one in endpoints.items()} == {"acme": ""} | {
-        f"acme{suffix}": f"svix:{id_of('ep', name)}" for suffix, name in slots.items()
+    assert {name: svix_id_of(one.http) for name, one in endpoints.items()} == {"acme": ""} | {
+        f"acme{suffix}": id_of("ep", name) for suffix, name in slots.items()
     }
     assert [name for name, one in subscriptions.items() if one.disabled] == ["acme#2"]
-    assert list(endpoints["acme#4"].http.headers) == ["authorization"]
+    assert not endpoints["acme#4"].http.headers
+    signing = endpoints["acme#4"].http.signing_secrets
+    assert list(map(signing_secret_id, signing)) == [signing_secret_id(secret_of("rotated"))]
 
     # An export without the list of endpoints says nothing about them.
     before = hub.stored()
     assert omissions(hub.move(bare(application("acme")))) == {("acme", "endpoints")}
     assert hub.stored() == before
+
+
+def test_a_later_import_undoes_no_change_that_was_made_in_spillway(hub):
+    """That holds whether or not Svix has changed the endpoint, too."""
+    subscribe = ("subscribe", hub.route, "NAME", hub.destination)
+    commands = {
+        "disconnects": ("unsubscribe", hub.route, "NAME", hub.destination),
+        "deletes": ("tenant", "delete-endpoint", hub.destination, "NAME", "--yes"),
+        "moves": (*subscribe, "--url", "https://new.example.com/in"),
+        "corrects": (*subscribe, "--url", "https://old.example.com/in?key=2"),
+        "chooses": (*subscribe, "--event", "a"),
+        "rotates": ("secret", "rotate", hub.destination, "NAME"),
+        "rekeys": (*subscribe, "--header", "X-Key=2"),
+    }
+
+    def export(**fields):
+        headers = {"headers": {"X-Key": "1"}, "sensitive": []}
+        fields |= {"url": "https://old.example.com/in?key=1", "headers": headers}
+        return [application(name, endpoint(name, **fields)) for name in commands]
+
+    hub.move(*export())
+    for name, words in commands.items():
+        hub.run(*(name if word == "NAME" else word for word in words))
+    before = hub.stored()
+    for exported in (export(), export(eventTypes=["b"])):
+        assert dict(omissions(hub.move(*exported))).keys() == commands.keys()
+        assert hub.stored() == before
+    assert changes(hub.move(*export(), options=["--overwrite"])).keys() == commands.keys()
+    assert len(hub.move(*export())["unchanged"]) == len(commands)
 
 
 def test_every_form_of_an_export_means_the_same(hub, tmp_path):

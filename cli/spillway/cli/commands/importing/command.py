@@ -18,6 +18,9 @@ Exports = Annotated[
         help="The exported JSON files, or folders that contain them; - is standard input.",
     ),
 ]
+Overwrite = Annotated[
+    bool, typer.Option("--overwrite", help="Undo what has been changed since an earlier import.")
+]
 AsJson = Annotated[bool, typer.Option("--json", help="The same as -o json.")]
 
 
@@ -50,6 +53,7 @@ async def import_svix(
             "can then allow private addresses for them.",
         ),
     ] = False,
+    overwrite: Overwrite = False,
     dry_run: DryRun = False,
     output: Format = Output.TABLE,
     as_json: AsJson = False,
@@ -65,7 +69,9 @@ async def import_svix(
     export, report = read_svix(read_exports(paths)), Report(dry_run=dry_run)
     async with admin_of(connection) as admin:
         route = await default_route(admin) if route is None else route
-        importer = SvixImport(admin, route, destination, report, trusted=trusted)
+        importer = SvixImport(
+            admin, route, destination, report, trusted=trusted, overwrite=overwrite
+        )
         await importer.run(export, dry_run=dry_run)
     report.show(as_json=as_json or output is Output.JSON)
 
@@ -108,10 +114,7 @@ async def import_segment(
             help="Also import the destinations whose filters or mappings are not in the files.",
         ),
     ] = False,
-    overwrite: Annotated[
-        bool,
-        typer.Option("--overwrite", help="Undo what has been changed since an earlier import."),
-    ] = False,
+    overwrite: Overwrite = False,
     dry_run: DryRun = False,
     as_json: AsJson = False,
     output: Format = Output.TABLE,

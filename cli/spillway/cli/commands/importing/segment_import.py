@@ -6,9 +6,10 @@ which is called a connection here.
 Nodes check everything before the first change. What exists and differs may be a customer's later
 change, so it stays unless the operator asks to overwrite it. Nothing is ever deleted.
 
-The cluster keeps no record of imports, so the order of the changes carries meaning. Write keys come
-first: a tenant that has settings but lacks its keys has then revoked them, and is not one whose
-import was interrupted. Plans come before subscriptions, so that no blocked event is delivered.
+Only endpoints record that they were imported, so the order of the changes carries meaning. Write
+keys come first: a tenant that has settings but lacks its keys has then revoked them, and is not one
+whose import was interrupted. Plans come before subscriptions, so that no blocked event is
+delivered.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeVar
 
 from spillway.cli.commands.importing import segment_connections
@@ -32,6 +33,7 @@ from spillway.cli.commands.importing.segment_export import (
 )
 from spillway.cli.commands.importing.segment_leftovers import report_leftovers
 from spillway.cli.commands.importing.segment_plans import Blocking, blocking_of, document_of
+from spillway.cli.commands.importing.svix_marks import svix_id_of
 from spillway.cli.commands.tenant_files import CALL_SECONDS
 from spillway.cli.output.progress import Bar
 from spillway.client import (
@@ -46,6 +48,7 @@ from spillway.client import (
     TenantChange,
 )
 from spillway.contract.http.customers import value_part
+from spillway.contract.http.origins import has_credentials
 from spillway.contract.limits import ENDPOINT_SUFFIXES, TENANT_WRITE_KEYS_MAX
 from spillway.contract.sources import SOURCES_MAX, split_source
 
@@ -57,11 +60,13 @@ CALLS_MAX = 64
 TENANTS_PER_CALL_MAX = 200
 KEY_NAME = "Segment"
 SOURCE, KEY, PLAN, DESTINATION = "source", "write key", "tracking plan", segment_connections.KIND
+# The `imported_from` of new endpoints. It outlasts their deletion, which a later import then keeps.
+_MARK = "segment"
 _NO_PLAN = "none"  # the etag of a tenant without one
 
 _OVERWRITE = "To store what the files say, pass --overwrite."
 _DIFFERS = f"The hub has something else, which may be a later change, so it is kept. {_OVERWRITE}"
-_DISCONNECTED = f"The tenant has disconnected this destination. {_OVERWRITE}"
+_DISCONNECTED = f"The tenant has disconnected or deleted this destination. {_OVERWRITE}"
 _REVOKED = f"The tenant exists without this key, which may have been revoked. {_OVERWRITE}"
 _ERASED = (
     "Its write keys were revoked, and the tenant has nothing else, so it may have been erased. "
@@ -238,7 +243,7 @@ class SegmentImport:
         for target, destination in offered.items():
             if destination.http and destination.http.url_per_tenant:
                 for name, own in (await self._tenants_in(target)).items():
-                    if own.http and own.http.imported_from:
+                    if own.http and svix_id_of(own.http):
                         tenant, mark, number = name.rpartition("#")
                         if mark + number in ENDPOINT_SUFFIXES:
                             taken[tenant].add(target + mark + number)
@@ -393,7 +398,7 @@ class SegmentImport:
                     connection,
                     change,
                     tenant.subscriptions.get(target) if tenant else None,
-                    own.http if own and own.http else Endpoint(),
+                    own or Tenant(connection.tenant),
                     offered[name],
                 )
 
@@ -421,25 +426,30 @@ class SegmentImport:
         connection: Connection,
         change: TenantChange,
         stored: Subscription | None,
-        endpoint: Endpoint,
+        own: Tenant,
         destination: Destination,
     ) -> None:
         """Decides whether a connection is created, changed or left as it is, and reports that."""
         source, name = self._sources[connection.tenant], connection.name
         # The differences quote values, which need not be in the report.
         fields = [_field_of(line) for line in change.differences]
-        has_settings = bool(endpoint.url or endpoint.values or endpoint.oauth2 or endpoint.aws)
-        if stored is None and not has_settings:
+        endpoint, wanted = own.http or Endpoint(), connection.subscription
+        has_settings = endpoint.url or endpoint.imported_from or has_credentials(endpoint)
+        # The conditions fail the import if a customer makes a change while it runs.
+        if stored is None and not (has_settings or own.disabled):
             self._report.add(DESTINATION, name, Outcome.CREATED)
-            self._new.append(connection)
+            if wanted.http not in (None, Endpoint()):
+                wanted = replace(wanted, http=replace(wanted.http or endpoint, imported_from=_MARK))
+            self._new.append(replace(connection, subscription=replace(wanted, must_not_exist=True)))
             source.changes.append(f"{connection.target} added")
         elif not fields:
             self._report.add(DESTINATION, name, Outcome.UNCHANGED)
-        elif self._options.overwrite or _supplies_missing_value(
-            connection, stored, endpoint, destination
+        elif self._options.overwrite or (
+            _supplies_missing_value(connection, stored, endpoint, destination)
+            and not _undoes_a_change(fields, own)
         ):
             self._report.add(DESTINATION, name, Outcome.CHANGED, fields)
-            self._changed.append(connection)
+            self._changed.append(replace(connection, subscription=replace(wanted, etag=own.etag)))
         elif stored is None:
             self._report.omit(DESTINATION, name, "all of it", _DISCONNECTED)
         else:
@@ -482,6 +492,19 @@ def _supplies_missing_value(
     values = {name for name in given.values if value_part(name) in vital}
     is_lacking = values - endpoint.values.keys() or given.headers.keys() - endpoint.headers.keys()
     return bool(stored and stored.disabled and is_lacking)
+
+
+def _undoes_a_change(fields: Sequence[str], own: Tenant) -> bool:
+    """Returns whether a change of these fields would connect an endpoint that has been
+    disconnected, or replace its filter, URL or credentials."""
+    http = own.http or Endpoint()
+    stored = {
+        "filter",
+        *(["http.url"] if http.url else []),
+        *(f"http.headers.{name}" for name in http.headers),
+        *(f"http.values.{name}" for name in http.values),
+    }
+    return own.disabled or not stored.isdisjoint(fields)
 
 
 def _check_keys_differ(sources: Iterable[_Source]) -> None:

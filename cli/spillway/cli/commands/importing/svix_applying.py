@@ -4,6 +4,9 @@ Nodes check everything before anything is stored. An endpoint that they refuse i
 out, so that one customer's odd setting does not hold up all others. Settings are stored before
 subscriptions, so an import that is cut short sends nothing to a half-made endpoint, and the next
 import completes it.
+
+An endpoint that has been changed in Spillway since the last import, or that no import has created,
+stays as it is unless the operator asks to overwrite it; see `svix_marks`.
 """
 
 from __future__ import annotations
@@ -17,11 +20,17 @@ from typing import NamedTuple
 
 from spillway.cli.commands.importing.report import Outcome, Report
 from spillway.cli.commands.importing.svix_export import TRANSFORMATION, SvixApplication, SvixExport
+from spillway.cli.commands.importing.svix_marks import (
+    has_imported_receiver,
+    is_as_imported,
+    mark,
+    svix_id_of,
+    was_imported_with,
+)
 from spillway.cli.commands.importing.svix_settings import (
     CHANNEL_HEADER,
     MASKED,
     METADATA,
-    ORIGIN,
     Translated,
     rate_of,
     translated,
@@ -32,6 +41,7 @@ from spillway.cli.output.printing import remark
 from spillway.client import (
     Admin,
     Destination,
+    Endpoint,
     InvalidArgument,
     Limit,
     NotFound,
@@ -41,6 +51,8 @@ from spillway.client import (
     TenantChange,
     TenantPolicy,
 )
+from spillway.contract.http.origins import origin_of
+from spillway.contract.http.secrets import SEALED
 from spillway.contract.limits import TENANT_ENDPOINTS_MAX, WRITE_KEY_NAME
 
 AT_ONCE = 200  # tenants in one call; after each refusal, the others are checked again
@@ -55,12 +67,19 @@ _ABSENT_WARNING = (
     "the application is not in this export, so its endpoints stay as they are; if Svix no longer "
     "has it, unsubscribe them"
 )
+_KEPT = (
+    "The hub has something else, which may be a later change, so the endpoint is kept as it is. To "
+    "store what the files say, pass --overwrite."
+)
+_MARK = "http.imported_from"
+_CHOICES = ("events", "filter", "disabled")  # the fields of a subscription that an import sets
 _FIELDS_ALWAYS_SET = (
     "http.url",
     "http.description",
-    "http.imported_from",
+    _MARK,
     "policy.limit.messages_per_second",
 )
+_Subscriptions = defaultdict[str, dict[str, Subscription]]  # by tenant, and then by target
 
 
 @dataclass(slots=True)
@@ -73,6 +92,8 @@ class _Move:
     settings: Tenant
     mask: tuple[str, ...]
     subscription: Subscription
+    # Whether it is new or as the last import has left it, as far as can be told without a node.
+    is_untouched: bool
     created: bool = False
     changed_fields: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -106,17 +127,26 @@ class SvixImport:
     """Makes one import, or its dry run."""
 
     def __init__(
-        self, admin: Admin, route: str, destination: str, report: Report, *, trusted: bool
+        self,
+        admin: Admin,
+        route: str,
+        destination: str,
+        report: Report,
+        *,
+        trusted: bool,
+        overwrite: bool,
     ) -> None:
         self._admin, self._route, self._destination = admin, route, destination
-        self._report, self._trusted = report, trusted
+        self._report, self._trusted, self._overwrite = report, trusted, overwrite
+        self._endpoints: dict[str, Tenant] = {}
         self._subscribers: dict[str, Tenant] = {}
 
     async def run(self, export: SvixExport, *, dry_run: bool) -> None:
         """Imports the export, and fills the report. Raises SpillwayError."""
         admin, applications = self._admin, _by_tenant(export)
         destination = await self._offered_destination()
-        endpoints = {one.name: one async for one in admin.list_tenants(self._destination)}
+        listed = admin.list_tenants(self._destination, secrets=True)
+        endpoints = self._endpoints = {one.name: one async for one in listed}
         self._subscribers = {one.name: one async for one in admin.list_tenants(self._route)}
         slots = Slots(admin, self._destination, endpoints, self._subscribers)
 
@@ -127,8 +157,13 @@ class SvixImport:
             moves += await self._moves(application, slots, destination)
         moves = await self._checked_settings(moves)
         moves = await self._checked_subscriptions(moves)
+        subscribers = self._ended_subscriptions(moves, applications, slots)
+        moves = [move for move in moves if self._may_store(move, slots)]
         changed_settings = [move for move in moves if move.created or move.changed_fields]
-        subscribers = self._compare_subscriptions(moves, applications, slots)
+        for move in moves:
+            if fields := self._changed_choices(move):
+                move.changed_fields += fields
+                subscribers[move.tenant][self._target(move)] = move.subscription
         self._report_moves(moves)
         _warn(moves, applications, endpoints)
 
@@ -145,13 +180,17 @@ class SvixImport:
         for mask, chunk in _chunks(changed_settings):
             settings = [move.settings for move in chunk]
             await admin.patch_tenants(self._destination, settings, mask, timeout=CALL_SECONDS)
+        await self._store_subscriptions(subscribers)
+
+    async def _store_subscriptions(self, subscribers: _Subscriptions) -> None:
         # The mask names only what changes, so the tenants' other subscriptions stay.
         by_targets: defaultdict[tuple[str, ...], list[Tenant]] = defaultdict(list)
-        for tenant in subscribers:
-            by_targets[tuple(sorted(tenant.subscriptions))].append(tenant)
+        for name, own in subscribers.items():
+            tenant = _conditional(Tenant(name, subscriptions=own), self._subscribers.get(name))
+            by_targets[tuple(sorted(own))].append(tenant)
         for targets, tenants in by_targets.items():
-            mask = tuple(f"subscriptions.`{target}`" for target in targets)
-            await admin.patch_tenants(self._route, tenants, mask, timeout=CALL_SECONDS)
+            mask = [f"subscriptions.`{target}`.{name}" for target in targets for name in _CHOICES]
+            await self._admin.patch_tenants(self._route, tenants, mask, timeout=CALL_SECONDS)
 
     async def _offered_destination(self) -> Destination:
         """Returns the destination. Raises InvalidArgument unless it can take the endpoints."""
@@ -188,6 +227,7 @@ class SvixImport:
     ) -> list[_Move]:
         tenant, slots_max = application.tenant, destination.policy.tenant_endpoints_max or 1
         suffixes, moves = await slots.assign(application, slots_max), []
+        imported = slots.imported(tenant)
         for name, endpoint in application.endpoints.items():
             if (suffix := suffixes.get(name)) is None:
                 self._report.omit(
@@ -203,28 +243,58 @@ class SvixImport:
             omit = partial(self._report.omit, "endpoint", label)
             wanted = translated(application, endpoint, omit, trusted=self._trusted)
             settings, mask = self._settings(tenant + suffix, label, wanted, slots)
-            moves.append(_Move(tenant, suffix, label, settings, mask, wanted.subscription))
+            is_untouched = not slots.stored(tenant + suffix).url and name not in imported
+            is_untouched |= self._is_as_imported(tenant, suffix, wanted.masked_headers)
+            moves.append(
+                _Move(tenant, suffix, label, settings, mask, wanted.subscription, is_untouched)
+            )
         return moves
 
     def _settings(
         self, name: str, label: str, wanted: Translated, slots: Slots
     ) -> tuple[Tenant, tuple[str, ...]]:
         """Returns the patch of a slot. It keeps what the export cannot know, such as a masked
-        header that the customer has entered since the last import."""
+        header that the customer has entered for the same origin."""
         http, mask, stored = wanted.http, [*_FIELDS_ALWAYS_SET], slots.stored(name)
+        is_same_origin = origin_of(SEALED.sub("", stored.url)) == origin_of(http.url)
         if http.signing_secrets:
             mask += ["http.signing_secrets", "http.signing_secret_ends"]
         if wanted.masked_headers is not None:
             mask.append("http.headers")
             stored_names = {header.lower(): header for header in stored.headers}
             for masked in wanted.masked_headers:
-                if header := stored_names.get(masked.lower()):
+                if is_same_origin and (header := stored_names.get(masked.lower())):
                     http = replace(http, headers={**http.headers, header: stored.headers[header]})
                 else:
                     self._report.omit("endpoint", label, f"header {masked}", MASKED)
         rate = wanted.messages_per_second
         policy = TenantPolicy(limit=Limit(messages_per_second=rate)) if rate else None
-        return Tenant(name, http, policy), tuple(mask)
+        marked = mark(Tenant(name, http, policy), wanted.subscription, wanted.masked_headers)
+        settings = Tenant(name, replace(http, imported_from=marked), policy)
+        return _conditional(settings, self._endpoints.get(name)), tuple(mask)
+
+    def _is_as_imported(self, tenant: str, suffix: str, masked: Sequence[str] | None) -> bool:
+        stored = self._endpoints.get(tenant + suffix)
+        subscription = self._subscription(tenant, self._destination + suffix)
+        return stored is not None and is_as_imported(stored, subscription, masked)
+
+    def _may_store(self, move: _Move, slots: Slots) -> bool:
+        """Returns whether storing an endpoint undoes no change that was made in Spillway. Reports
+        it otherwise."""
+        stored, wanted = slots.stored(move.settings.name), move.settings.http or Endpoint()
+        fields = [name for name in move.changed_fields if name != _MARK]
+        # Only a node can compare sealed texts, so its differences show who has changed those.
+        has_own_url = "http.url" in fields and was_imported_with(stored, wanted.url)
+        has_own_header = "http.url" not in fields and any(
+            f"http.headers.{name}" in fields for name in stored.headers.keys() & wanted.headers
+        )
+        fields += self._changed_choices(move)
+        if self._overwrite or (move.is_untouched and not (has_own_url or has_own_header)):
+            return True
+        if not fields and svix_id_of(stored):
+            return True
+        self._report.omit("endpoint", move.label, ", ".join(fields) or "all of it", _KEPT)
+        return False
 
     async def _checked_settings(self, moves: list[_Move]) -> list[_Move]:
         """Returns the moves whose settings nodes accept, and notes what they would change."""
@@ -294,42 +364,47 @@ class SvixImport:
     def _target(self, move: _Move) -> str:
         return self._destination + move.suffix
 
-    def _compare_subscriptions(
-        self, moves: list[_Move], applications: dict[str, SvixApplication], slots: Slots
-    ) -> list[Tenant]:
-        """Returns the tenants with those of their subscriptions that must change. An imported
-        endpoint that Svix no longer has, or whose new settings are refused, is disabled."""
-        changed: defaultdict[str, dict[str, Subscription]] = defaultdict(dict)
-        for move in moves:
-            old, new = self._subscription(move.tenant, self._target(move)), move.subscription
-            if old != new:
-                changed[move.tenant][self._target(move)] = new
-                move.changed_fields += [
-                    f"subscription.{name}"
-                    for name in ("events", "filter", "disabled")
-                    if old is not None and getattr(old, name) != getattr(new, name)
-                ] or ["subscription"]
+    def _changed_choices(self, move: _Move) -> list[str]:
+        """Returns the fields in which the stored subscription differs, for the report."""
+        if (old := self._subscription(move.tenant, self._target(move))) is None:
+            return ["subscription"]
+        return [
+            f"subscription.{name}"
+            for name in _CHOICES
+            if getattr(old, name) != getattr(move.subscription, name)
+        ]
 
+    def _ended_subscriptions(
+        self, moves: list[_Move], applications: dict[str, SvixApplication], slots: Slots
+    ) -> _Subscriptions:
+        """Returns the subscriptions that must be disabled: those of imported endpoints that Svix no
+        longer has, or whose new settings are refused."""
+        ended: _Subscriptions = defaultdict(dict)
         moved = {(move.tenant, move.suffix) for move in moves}
         for tenant, application in applications.items():
             for name, suffix in slots.imported(tenant).items():
                 # An endpoint that is missing from an incomplete export may still exist at Svix.
                 is_known = application.has_whole_list or name in application.endpoints
                 old = self._subscription(tenant, self._destination + suffix)
-                if is_known and (tenant, suffix) not in moved and old and not old.disabled:
-                    changed[tenant][self._destination + suffix] = replace(old, disabled=True)
-                    label = f"{tenant}{suffix} ({name})"
+                if not is_known or (tenant, suffix) in moved or old is None or old.disabled:
+                    continue
+                label, stored = f"{tenant}{suffix} ({name})", slots.stored(tenant + suffix)
+                if self._overwrite or has_imported_receiver(stored, old):
+                    ended[tenant][self._destination + suffix] = replace(old, disabled=True)
                     self._report.add("endpoint", label, Outcome.CHANGED, ["subscription.disabled"])
-        return [Tenant(name, subscriptions=own) for name, own in changed.items()]
+                else:
+                    self._report.omit("endpoint", label, "subscription.disabled", _KEPT)
+        return ended
 
     def _subscription(self, tenant: str, target: str) -> Subscription | None:
         return self._subscribers.get(tenant, Tenant(tenant)).subscriptions.get(target)
 
     def _report_moves(self, moves: list[_Move]) -> None:
         for move in moves:
-            outcome = Outcome.CHANGED if move.changed_fields else Outcome.UNCHANGED
+            fields = [name for name in move.changed_fields if name != _MARK]
+            outcome = Outcome.CHANGED if fields else Outcome.UNCHANGED
             outcome = Outcome.CREATED if move.created else outcome
-            self._report.add("endpoint", move.label, outcome, move.changed_fields)
+            self._report.add("endpoint", move.label, outcome, fields)
 
     def _note_warnings(self, move: _Move, warnings: Sequence[str]) -> None:
         for warning in warnings:
@@ -403,6 +478,11 @@ def _by_tenant(export: SvixExport) -> dict[str, SvixApplication]:
     return found
 
 
+def _conditional(wanted: Tenant, stored: Tenant | None) -> Tenant:
+    """Returns a patch that fails if somebody changes the tenant while the import runs."""
+    return replace(wanted, etag=stored.etag) if stored else replace(wanted, must_not_exist=True)
+
+
 def _chunks(moves: list[_Move]) -> list[tuple[tuple[str, ...], list[_Move]]]:
     """Splits moves into chunks for one call each. The moves of a call must share their mask."""
     by_mask: defaultdict[tuple[str, ...], list[_Move]] = defaultdict(list)
@@ -424,7 +504,7 @@ def _warn(
         for warning in move.warnings + [_CHANNELS_WARNING] * bool(move.subscription.filter):
             by_warning[warning].append(move.settings.name)
     for name, tenant in endpoints.items():
-        is_imported = tenant.http is not None and tenant.http.imported_from.startswith(ORIGIN)
+        is_imported = tenant.http is not None and tenant.http.url and svix_id_of(tenant.http)
         if is_imported and name.partition("#")[0] not in applications:
             by_warning[_ABSENT_WARNING].append(name)
     for warning, names in by_warning.items():

@@ -2,7 +2,7 @@
 `acme`, `acme#2` and so on.
 
 A slot has a backlog and a history. So an endpoint that was imported before keeps its slot, and one
-whose URL was entered by hand takes over that slot. Any other gets the first unused slot. An
+whose URL was entered by hand is matched with that slot. Any other gets the first unused slot. An
 endpoint is left out if no slot is free, or if its earlier slot is beyond the number now allowed.
 
 A slot is identified by its suffix: "", "#2" and so on. The suffix appears in two places. The
@@ -15,8 +15,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from spillway.cli.commands.importing.svix_export import SvixApplication
-from spillway.cli.commands.importing.svix_settings import ORIGIN
+from spillway.cli.commands.importing.svix_marks import svix_id_of
 from spillway.client import Admin, Endpoint, InvalidArgument, Tenant
+from spillway.contract.http.origins import has_credentials
 from spillway.contract.http.secrets import SEALED
 from spillway.contract.limits import ENDPOINT_SUFFIXES
 
@@ -45,11 +46,10 @@ class Slots:
 
     def imported(self, tenant: str) -> dict[str, str]:
         """Returns the suffixes of a tenant's imported endpoints, by their ids at Svix."""
-        origins = {suffix: self.stored(tenant + suffix).imported_from for suffix in SUFFIXES}
         return {
-            origin.removeprefix(ORIGIN): suffix
-            for suffix, origin in reversed(origins.items())  # so that an id's first slot wins
-            if origin.startswith(ORIGIN)
+            svix_id: suffix
+            for suffix in reversed(SUFFIXES)  # so that an id's first slot wins
+            if (svix_id := svix_id_of(self.stored(tenant + suffix)))
         }
 
     async def assign(self, application: SvixApplication, slots_max: int) -> dict[str, str]:
@@ -62,7 +62,7 @@ class Slots:
             application.endpoints.keys() - found.keys(),
             key=lambda svix_id: (application.endpoints[svix_id].own.text("createdAt"), svix_id),
         )
-        # An endpoint that was entered by hand is taken over, or it would get each event twice.
+        # An endpoint that was entered by hand is not added again, or it would get each event twice.
         for svix_id in new:
             url = application.endpoints[svix_id].own.required("url").strip()
             for suffix in allowed:
@@ -70,11 +70,12 @@ class Slots:
                     found[svix_id] = suffix
                     break
         subscriptions = self._subscribers.get(tenant, Tenant(tenant)).subscriptions
-        # A slot is free if it has no URL, was never imported into, and has no subscription.
+        # A slot is free if it has no URL, credentials or subscription, and was never imported into.
         free = (
             suffix
             for suffix in allowed
             if not self.stored(tenant + suffix).url
+            and not has_credentials(self.stored(tenant + suffix))
             and not self.stored(tenant + suffix).imported_from
             and self._destination + suffix not in subscriptions
         )
@@ -87,11 +88,11 @@ class Slots:
         }
 
     async def _has_url(self, name: str, url: str) -> bool:
-        """Returns whether a slot has this URL, entered by hand. An imported slot never counts,
-        because it belongs to another Svix endpoint."""
+        """Returns whether a slot has this URL, entered by hand. A slot from Svix never counts,
+        because it belongs to another of its endpoints."""
         stored = self.stored(name)
-        if stored.imported_from or not SEALED.search(stored.url):
-            return not stored.imported_from and stored.url == url
+        if svix_id_of(stored) or not SEALED.search(stored.url):
+            return not svix_id_of(stored) and stored.url == url
         # The stored URL is partly encrypted (sealed), so only a node can compare it. It is the same
         # URL if a dry run of setting it would change nothing.
         try:

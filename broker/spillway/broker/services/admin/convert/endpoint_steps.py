@@ -58,6 +58,8 @@ def deleted(
         hash_key=endpoint.hash_key,
         mapping=endpoint.mapping if endpoint.HasField("mapping") else None,
         set_by_customer=filter(is_rule_part, endpoint.set_by_customer),
+        # Without this, a repeated import would create the endpoint again.
+        imported_from=endpoint.imported_from,
     )
     rest = TenantSettings(
         UNSET.version,
