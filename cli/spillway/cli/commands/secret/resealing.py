@@ -30,6 +30,7 @@ from spillway.client import (
     Unavailable,
 )
 from spillway.client.programs.exit_codes import EXIT_FAILED
+from spillway.contract.http.origins import is_left_behind
 from spillway.contract.http.seal_keys import KeyMissing, PrivateKeys, PublicKey
 from spillway.contract.http.sealed import Owner, is_sealed, public_values, with_secrets
 from spillway.contract.http.secrets import SEALED
@@ -127,6 +128,7 @@ class _Pass:
         self.warnings: list[str] = []
         # The names of the values that the current destination declares not to be secret.
         self._public: list[str] = []
+        self._target: HttpTarget | None = None  # of the current destination
 
     async def run(self) -> None:
         names = [destination.name async for destination in self._admin.list_destinations()]
@@ -142,6 +144,7 @@ class _Pass:
     async def _destination(self, name: str) -> None:
         for attempt in range(CONFLICTS_MAX):
             found = await self._admin.get_destination(name)
+            self._target = found.http
             kind = (found.http and found.http.warehouse) or ""
             self._public = public_values(with_warehouse_needs(kind, found.policy.needs))
             if (
@@ -187,12 +190,21 @@ class _Pass:
         )
         if (http := self._sealed(rest, Owner(destination, found.name), first)) is rest:
             return []
+        # Nodes would take the write for entering the credentials again, and send them.
+        if self._target is not None and is_left_behind(self._target, found.http):
+            self._warn(
+                Owner(destination, found.name),
+                "its credentials were given for an earlier URL of the destination, and stay as "
+                "they are; have them entered again, or delete the endpoint",
+            )
+            return []
         return [Tenant(found.name, replace(http, values={**http.values, **clear}), etag=found.etag)]
 
     async def _store(self, destination: str, chunk: list[Tenant], conflicts: int = 0) -> None:
         try:
             if chunk and not self._dry_run:
-                await self._admin.patch_tenants(destination, chunk, ["http"])
+                # Nodes cannot compare texts under two keys, so a customer's seem to be replaced.
+                await self._admin.patch_tenants(destination, chunk, ["http"], remove=["http"])
             self.resealed += len(chunk)
         except (Conflict, OutcomeUnknown, InvalidArgument) as error:
             name = chunk[0].name
