@@ -150,7 +150,9 @@ async def _leave(company: Company, customer: Customer, named: dict[str, str]) ->
             tool.name, customer.name, timeout=CALL_SECONDS, whole_tenant=True
         )
     for tool in TOOLS:
-        await client.admin.delete_tenants(tool.name, [customer.name], timeout=CALL_SECONDS)
+        await client.admin.delete_tenants(
+            tool.name, [customer.name], remove=["http"], timeout=CALL_SECONDS
+        )
 
     dead *= bool(customer.trouble)  # a healthy customer's dead letter counts as lost
     left = max(customer.outstanding - dead, 0)

@@ -163,7 +163,7 @@ class _Job(Job):
             start = time.monotonic()
             if len(own) > EACH:
                 await client.admin.unsubscribe(
-                    SUBSCRIBED, customer.name, own.pop(), timeout=CALL_SECONDS
+                    SUBSCRIBED, customer.name, own.pop(), drain=True, timeout=CALL_SECONDS
                 )
             else:
                 own.append(random.choice([tool for tool in tools if tool not in own]))

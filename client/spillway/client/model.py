@@ -127,7 +127,7 @@ class Tenant:
     etag: str = field(default="", compare=False)
     # Read-only: when `disable_after` disabled the tenant, if the tenant is still disabled.
     disabled_time: datetime | None = field(default=None, compare=False)
-    # Read-only: why `disable_after` disabled the tenant.
+    # Read-only: why `disable_after` disabled the tenant, or that it is disconnected.
     disabled_reason: str = field(default="", compare=False)
     # The event names to deliver, in which `*` matches any text. Other events are deleted. If empty,
     # all names are allowed.

@@ -152,9 +152,9 @@ def test_deleting_a_tenant_warns_of_its_backlog_and_can_purge_it(run, address, c
     for tenant, options, left in (("kept", [], 1), ("purged", ["--purge"], 0)):
         run("tenant", "apply", "shared", tenant, "--url", "https://own.example/")
         run("produce", "shared", "{}", "--tenant", tenant)
-        code, _, errors = command_line(
-            "tenant", "delete", "shared", tenant, "--yes", *options, "--address", address
-        )
+        delete = "tenant", "delete", "shared", tenant, "--yes", *options
+        assert "--remove http" in run(*delete, code=2)
+        code, _, errors = command_line(*delete, "--remove", "http", "--address", address)
         assert code == 0 and errors.count("shared URL") == left
         counted = run("purge", "shared", tenant, "--dry-run", "-o", "json")
         assert json.loads(counted)["messages"] == left

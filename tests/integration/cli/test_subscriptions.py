@@ -178,14 +178,16 @@ def test_the_page_switches_tools_by_command_file_and_http(spillway, admin, serve
     exported = spillway("tenant", "export", "track")
     assert "etag" not in exported + spillway("tenant", "export", "crm")
 
-    spillway("tenant", "apply", "track", "--replace", file=PAGE["csv"])
+    replace, remove = ("tenant", "apply", "track", "--replace"), ("--remove", "subscriptions")
+    assert "subscriptions.hooks#2" in spillway(*replace, file=PAGE["csv"], code=2)
+    spillway(*replace, *remove, file=PAGE["csv"])
     assert subscriptions(admin, "track")["acme"] == {"crm": Subscription(), "hooks": Subscription()}
-    spillway("tenant", "apply", "track", file=PAGE["json"])
+    spillway("tenant", "apply", "track", *remove, file=PAGE["json"])
     assert subscriptions(admin, "track")["beta"] == {
         "crm": Subscription("key != 'test'"),
         "hooks": Subscription(),
     }
-    spillway("tenant", "apply", "track", file=exported)
+    spillway("tenant", "apply", "track", *remove, file=exported)
     assert subscriptions(admin, "track") == merged
 
     on, off = (json.loads(body) for body in re.findall(r"-d '(.*?)'", PAGE["sh"], re.DOTALL))
@@ -304,7 +306,7 @@ def test_commands_change_only_the_fields_that_they_name(spillway, admin):
     etag = json.loads(spillway("tenant", "show", "fields", "acme", "-o", "json"))["settings"][
         "etag"
     ]
-    spillway("tenant", "apply", "fields", "acme", "--url", "https://b.example/", "--etag", etag)
+    spillway("tenant", "apply", "fields", "acme", "--url", "https://a.example/b", "--etag", etag)
     assert "etag: " in spillway(
         "tenant", "apply", "fields", "acme", "--url", "https://c.example/", "--etag", etag, code=1
     )
@@ -319,13 +321,57 @@ def test_commands_change_only_the_fields_that_they_name(spillway, admin):
     assert (
         found
         == Tenant(
-            "acme", Endpoint("https://b.example/", {"A": "1", "B": "2"}, (SECRET,)), filter="true"
+            "acme", Endpoint("https://a.example/b", {"A": "1", "B": "2"}, (SECRET,)), filter="true"
         )
         and found.etag != etag
     )
-    assert admin.get_tenant("fields", "beta") == Tenant("beta", Endpoint("https://beta.example/"))
+    beta = admin.get_tenant("fields", "beta")
+    assert beta == Tenant("beta", Endpoint("https://beta.example/", {}, beta.http.signing_secrets))
     # As programs of 0.4 rewrite a tenant.
     assert admin.update_tenants("fields", [dataclasses.replace(old, etag=etag)])[0].differences
+
+
+def test_an_endpoint_is_added_disconnected_and_deleted(spillway, admin):
+    spillway("destination", "apply", "life", "--recipe", "webhooks")
+    spillway("route", "create", "lives", "life", "--by-subscription")
+    for host in ("a", "b"):
+        new = "--new", "--url", f"https://{host}.example/", "--event", host
+        said = spillway("subscribe", "lives", "acme", "life", *new)
+        spillway("produce", "lives", "--tenant", "acme", json.dumps({"event": host}))
+    second = admin.get_tenant("life", "acme#2").http
+    assert f"signing secret for 'life#2': {second.signing_secrets[0]}" in said
+    assert admin.get_tenant("life", "acme").http.url == "https://a.example/"
+
+    spillway("unsubscribe", "lives", "acme", "life")
+    spillway("unsubscribe", "lives", "acme", "life#2", "--drain")
+    assert "is disconnected; its messages wait" in spillway("tenant", "show", "life", "acme")
+    assert not admin.get_tenant("life", "acme#2").disabled
+    spillway("tenant", "apply", "lives", file="tenant,target\nacme,life\n")
+    assert subscriptions(admin, "lives")["acme"]["life"].disabled
+    assert spillway("tenant", "list", "life").count("disconnected") == 1
+
+    spillway("subscribe", "lives", "acme", "life")
+    assert "1 waiting message" in spillway("tenant", "delete-endpoint", "life", "acme#2", "--yes")
+    assert subscriptions(admin, "lives") == {"acme": {"life": Subscription(events=("a",))}}
+    assert [(one.name, one.disabled) for one in admin.list_tenants("life")] == [("acme", False)]
+    assert admin.destination_stats("life").messages == 1
+
+
+def test_a_tenant_whose_key_was_left_behind_is_explained(spillway):
+    spillway("destination", "apply", "left", "--url", "https://a.example/")
+    spillway("tenant", "apply", "left", "acme", "--with", "http.headers.X-Key=1")
+    moved = "--url", "https://b.example/", "--remove", "credentials"
+    spillway("destination", "apply", "left", *moved)
+    held = "held, because the tenant's credentials were given for an earlier URL"
+    block_until(lambda: held in spillway("tenant", "show", "left", "acme"))
+
+
+def test_a_file_prints_no_signing_secret_that_can_be_read_later(spillway):
+    spillway("destination", "apply", "bulk", "--recipe", "webhooks")
+    rows = "".join(f"t{n},https://t{n}.example/\n" for n in range(3))
+    said = spillway("tenant", "apply", "bulk", file=f"name,url\n{rows}")
+    assert "whsec_" not in said and said.count("spillway tenant export bulk") == 1
+    assert spillway("tenant", "export", "bulk").count("whsec_") == 3
 
 
 async def test_concurrent_patches_lose_nothing(client, server):

@@ -36,7 +36,7 @@ from spillway.cli.options.shared import (
     chosen_events,
 )
 from spillway.cli.output.formatting import plural
-from spillway.cli.output.new_secrets import new_secrets
+from spillway.cli.output.new_secrets import NewSecrets, secret_fields
 from spillway.cli.output.printing import JsonList, emit, line_of, print_done, remark, say
 
 if TYPE_CHECKING:
@@ -270,7 +270,7 @@ async def apply(
             changes = _apply_to_sources(admin, destination, settings, paths, dry_run)
         else:
             changes = _apply_one(admin, destination, settings, paths, dry_run, options)
-        await _report(changes, dry_run, output)
+        await _report(changes, NewSecrets(admin, in_bulk=file is not None), dry_run, output)
 
 
 async def _apply_to_sources(
@@ -301,7 +301,9 @@ async def _apply_one(
         raise Conflict(str(error).removeprefix("tenants[0].")) from None
 
 
-async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: Output) -> None:
+async def _report(
+    changes: AsyncIterator[TenantChange], new_secrets: NewSecrets, dry_run: bool, output: Output
+) -> None:
     counts: Counter[str] = Counter()
     printed, warned = JsonList(), 0
     would = "would be " if dry_run else ""
@@ -312,7 +314,7 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
         for warning in change.warnings if warned < SHOWN_MAX else ():
             warned += 1
             remark(f"spillway: warning: {name}: {warning}")
-        lines, secrets = new_secrets(change)
+        secrets = secret_fields(change)
         if change.backlog is not None:
             secrets = {**secrets, "backlog": dataclasses.asdict(change.backlog)}
         if output is Output.JSON:
@@ -327,7 +329,7 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
                     **secrets,
                 }
             )
-        elif lines or (
+        elif (lines := await new_secrets.lines(change)) or (
             result != "unchanged" and counts["created"] + counts["changed"] <= SHOWN_MAX
         ):
             say("\n  ".join((f"{name}: {would}{result}", *change.differences, *lines)))
@@ -342,6 +344,8 @@ async def _report(changes: AsyncIterator[TenantChange], dry_run: bool, output: O
             f"{counts['created']} {would}created, {counts['changed']} {would}changed, "
             f"{counts['unchanged']} unchanged{more}"
         )
+        for hint in new_secrets.hints():
+            remark(hint)
 
 
 @command(app, examples=("spillway tenant export hooks > tenants.jsonl",))

@@ -460,7 +460,8 @@ def _describe_standing(standing: TenantDestination) -> str:
     states = {
         "paused": standing.paused,
         "destination paused": standing.destination_paused,
-        "disabled": standing.disabled,
+        "disconnected": standing.disconnected,
+        "disabled": standing.disabled and not standing.disconnected,
         "no URL": standing.url_per_tenant and not standing.has_own_url,
         "subscribed": standing.subscribed,
         "subscription off": standing.source and not standing.subscribed,
@@ -678,11 +679,10 @@ def _state(
 def _stop_by_settings(destination: Destination, own: Settings | None) -> str:
     """Returns what in its settings stops a tenant, or ""."""
     if own is not None and own.disabled:
-        return (
-            "disabled"
-            if own.disabled_time is None
-            else f"disabled for persistent failures since {when(own.disabled_time)}"
-        )
+        if own.disabled_time is not None:
+            return f"disabled for persistent failures since {when(own.disabled_time)}"
+        # Without a time, only a disconnection leaves a reason.
+        return "disconnected" if own.disabled_reason else "disabled"
     has_url = own is not None and own.http is not None and own.http.url
     return (
         "no URL"

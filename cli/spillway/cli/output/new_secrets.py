@@ -1,20 +1,56 @@
-"""Formats the signing secrets that nodes have generated for a tenant's new webhook URLs, so that
-the command can show them this one time."""
+"""Formats the signing secrets that nodes have generated for tenants' new webhook URLs."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from spillway.client import TenantChange
+    from spillway.client import Admin, TenantChange
 
 
-def new_secrets(change: TenantChange) -> tuple[list[str], dict[str, Any]]:
-    """Returns a change's new secrets as lines for people, and as fields for JSON. They are never
-    hidden, as a customer cannot read them later."""
-    secrets = dict(change.signing_secrets)
-    lines = [
-        f"signing secret for {name!r}, shown only now: {secret}"
-        for name, secret in sorted(secrets.items())
-    ]
-    return lines, {"signing_secrets": secrets} if secrets else {}
+class NewSecrets:
+    """Describes the new secrets of one command."""
+
+    def __init__(self, admin: Admin, *, in_bulk: bool = False) -> None:
+        """With `in_bulk`, people are shown only the secrets that they cannot read later."""
+        self._admin = admin
+        self._in_bulk = in_bulk
+        self._is_readable: dict[str, bool] = {}  # by destination
+
+    async def lines(self, change: TenantChange) -> list[str]:
+        """Returns a change's new secrets as lines for people."""
+        lines = []
+        for target, secret in sorted(change.signing_secrets.items()):
+            destination, mark, number = target.partition("#")
+            if destination not in self._is_readable:
+                tenant = change.name + mark + number
+                self._is_readable[destination] = await self._reads(destination, tenant, secret)
+            if not self._is_readable[destination]:
+                lines.append(f"signing secret for {target!r}, shown only now: {secret}")
+            elif not self._in_bulk:
+                lines.append(f"signing secret for {target!r}: {secret}")
+        return lines
+
+    def hints(self) -> list[str]:
+        """Says where to find the secrets that `lines` has left out."""
+        return [
+            f"each new URL has its own signing secret; see: spillway tenant export {destination}"
+            for destination, is_readable in sorted(self._is_readable.items())
+            if is_readable and self._in_bulk
+        ]
+
+    async def _reads(self, destination: str, tenant: str, secret: str) -> bool:
+        """Returns whether the caller can read a secret back. It cannot if nodes seal secrets, or
+        hide them from its token."""
+        from spillway.client import SpillwayError
+
+        try:
+            stored = await self._admin.get_tenant(destination, tenant)
+        except SpillwayError:
+            return False
+        return bool(stored and stored.http and secret in stored.http.signing_secrets)
+
+
+def secret_fields(change: TenantChange) -> dict[str, Any]:
+    """Returns a change's new secrets as fields for JSON."""
+    return {"signing_secrets": dict(change.signing_secrets)} if change.signing_secrets else {}

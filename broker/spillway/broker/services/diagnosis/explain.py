@@ -293,10 +293,13 @@ class Explainer:
             messages = sum(leader.state.tenant_backlog(subject)[0] for leader in leading)
 
         cause = self._causes.why_stopped(subject)
-        if not messages:
-            cause = self._causes.disabled_by_policy(subject) or Cause(
-                pb.STALL_CAUSE_EMPTY, "there are no messages"
-            )
+        standing = self._causes.disabled_by_policy(subject)
+        if standing is None and tenant is not None:
+            standing = self._causes.held(subject, self._meta_leader.meta.get(request.destination))
+        if standing is not None:
+            cause = standing
+        elif not messages:
+            cause = Cause(pb.STALL_CAUSE_EMPTY, "there are no messages")
         elif cause is None:
             cause = self._causes.no_queue_ready(subject) or self._causes.not_leased(
                 subject, of_tenants=of_tenants

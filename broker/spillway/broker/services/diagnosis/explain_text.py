@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from spillway.broker.core.access import ANY
 from spillway.broker.core.breaker_states import FOR_EVER, PROBING, TRIPPED
 from spillway.broker.core.diagnosis.last_failures import Failure
-from spillway.broker.core.directory import HttpTarget
+from spillway.broker.core.directory import Destination, HttpTarget
 from spillway.broker.core.entry import THROTTLED
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import (
@@ -34,7 +34,7 @@ from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.scheduler.index import WaitReason
 from spillway.broker.core.scheduler.limits import slots
-from spillway.broker.core.tenant_settings import DISCONNECTED, UNSET
+from spillway.broker.core.tenant_settings import DISCONNECTED, UNSET, TenantSettings
 from spillway.broker.runtime.cpu.admission import IMPORTS, Admission
 from spillway.broker.runtime.cpu.spare_time import SpareTime
 from spillway.broker.runtime.destinations.warehouses import warehouse_of
@@ -45,6 +45,8 @@ from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.services.diagnosis.progress import DeliveryProgress
 from spillway.broker.services.rpc.failures import reason_of_failure
 from spillway.contract.hashing import shard_of_tenant
+from spillway.contract.http.inheritance import effective
+from spillway.contract.http.origins import read_endpoint
 from spillway.contract.policy import DEAD_LETTER, DISCARD
 from spillway.contract.reasons import RELAY_UNAVAILABLE, is_relay_outage, is_throttling
 from spillway.contract.text import arguments, printable, quoted
@@ -124,14 +126,7 @@ class Causes:
         """
         if not is_tenant(subject):
             return None
-        if (home := self._shards.leading(shard_of_tenant(subject, self._shard_count))) is not None:
-            settings = decode_settings(home.state.settings.get(subject))
-        else:
-            settings = (
-                UNSET
-                if (tenant := self._scheduler.known_tenant(subject)) is None
-                else tenant.settings
-            )
+        settings = self._known_settings(subject)
         if settings.disabled_reason == DISCONNECTED:
             return Cause(
                 pb.STALL_CAUSE_PAUSED,
@@ -155,6 +150,32 @@ class Causes:
             f"fix the {'warehouse' if self._is_warehouse(subject) else 'receiver'}, then enable "
             f"the tenant: spillway tenant apply {command_words(subject, enable=True)}",
         )
+
+    def held(self, subject: Subject, destination: Destination | None) -> Cause | None:
+        """Returns the cause if dispatchers send nothing for a tenant because of its credentials.
+
+        Its circuit breaker says so only after they have tried, and suggests to fix the receiver.
+        """
+        endpoint = self._known_settings(subject).endpoint
+        target = None if destination is None else destination.http
+        if not endpoint or target is None or warehouse_of(destination):
+            return None
+        http = pb.HttpTarget(url=target.url, headers=target.headers)
+        http.MergeFromString(target.delivery)
+        if not (reason := effective(http, read_endpoint(endpoint)).hold_reason):
+            return None
+        why, _, remedy = printable(reason).rpartition("; ")
+        return Cause(
+            pb.STALL_CAUSE_PAUSED,
+            f"its messages are held{_only_for(subject, f', because {why}')}",
+            _only_for(subject, remedy),
+        )
+
+    def _known_settings(self, subject: Subject) -> TenantSettings:
+        if (home := self._shards.leading(shard_of_tenant(subject, self._shard_count))) is not None:
+            return decode_settings(home.state.settings.get(subject))
+        tenant = self._scheduler.known_tenant(subject)
+        return UNSET if tenant is None else tenant.settings
 
     def _of_settings(self, subject: Subject) -> Cause | None:
         """Returns what in its settings stops a tenant, or None."""

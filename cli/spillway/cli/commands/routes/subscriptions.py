@@ -25,7 +25,7 @@ from spillway.cli.options.shared import (
     ValueFiles,
     chosen_events,
 )
-from spillway.cli.output.new_secrets import new_secrets
+from spillway.cli.output.new_secrets import NewSecrets, secret_fields
 from spillway.cli.output.printing import print_done, remark
 
 if TYPE_CHECKING:
@@ -158,7 +158,9 @@ async def subscribe(
                 move_credentials=move_credentials,
                 dry_run=dry_run,
             )
-        _report(change, source, target, "subscribes to", "already subscribes to", dry_run, output)
+        await _report(
+            admin, change, source, target, "subscribes to", "already subscribes to", dry_run, output
+        )
 
 
 @command(app, examples=("spillway unsubscribe track acme hooks",))
@@ -178,12 +180,20 @@ async def unsubscribe(
     Deliveries stop. The queued copies, the chosen events, the URL and the credentials are kept
     until you `subscribe` it again, or run `tenant delete-endpoint`."""
     change = await admin.unsubscribe(source, tenant, target, drain=drain, dry_run=dry_run)
-    _report(
-        change, source, target, "no longer subscribes to", "has no subscription to", dry_run, output
+    await _report(
+        admin,
+        change,
+        source,
+        target,
+        "no longer subscribes to",
+        "has no subscription to",
+        dry_run,
+        output,
     )
 
 
-def _report(
+async def _report(
+    admin: Admin,
     change: TenantChange,
     source: str,
     target: str,
@@ -195,7 +205,7 @@ def _report(
     for warning in change.warnings:
         remark(f"spillway: warning: {warning}")
     sentence = f"{change.name!r} {changed if change.differences else unchanged} {target!r}"
-    lines, secrets = new_secrets(change)
+    lines = await NewSecrets(admin).lines(change)
     print_done(
         "\n  ".join((f"dry run: {sentence}" if dry_run else sentence, *change.differences, *lines)),
         output,
@@ -206,5 +216,5 @@ def _report(
         dry_run=dry_run,
         changes=list(change.differences),
         warnings=list(change.warnings),
-        **secrets,
+        **secret_fields(change),
     )
