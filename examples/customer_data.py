@@ -91,8 +91,10 @@ async def configure(client: Client, url: str) -> None:
         ),
     }
     for name, http in targets.items():
+        # The integrations have another port in each run, so the customers' keys must move along.
+        policy = DeliveryPolicy(backoff_base=0.05)
         await client.admin.update_destination(
-            Destination(name, DeliveryPolicy(backoff_base=0.05), http), create=True
+            Destination(name, policy, http, move_credentials=True), create=True
         )
     await client.admin.update_route(
         Route("example-track", tuple(RouteTarget(name, by_subscription=True) for name in targets)),

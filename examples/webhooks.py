@@ -81,6 +81,7 @@ async def main(address: str) -> None:
                     headers={"X-Team": "billing"},
                     allow_private_addresses=True,
                 ),
+                move_credentials=True,  # The receiver has another port in each run.
             ),
             create=True,
             remove=["http.signing_secrets"],  # Each run replaces the secret of the one before.

@@ -56,9 +56,15 @@ class Stage:
             assert began < deadline, f"still waiting: {what()}"
             time.sleep(0.2 + min(2 * (time.monotonic() - began), 2))
 
-    def patch(self, destination, tenant, *update_mask, **settings):
+    def patch(self, destination, tenant, *update_mask, delete_waiting=False, **settings):
         tenants = [{"name": tenant, **settings}]
-        self.call("PatchTenants", destination=destination, tenants=tenants, update_mask=update_mask)
+        self.call(
+            "PatchTenants",
+            destination=destination,
+            tenants=tenants,
+            update_mask=update_mask,
+            delete_waiting=delete_waiting,
+        )
 
     def pages(self, call, token=None, **request):
         """Returns all pages of a response. A page may be empty, and still not be the last."""

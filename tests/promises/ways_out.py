@@ -103,7 +103,9 @@ class WayOut:
         customer = self.tenants.customer
         self.stage.call("SetPlan", tenant=customer, document=json.dumps(events.PLAN))
         rules = {"http": events.CUSTOMERS_RULES} if "http" in self.destination() else {}
-        self.stage.patch(self.name, customer, filter=events.CUSTOMERS_FILTER, **rules)
+        self.stage.patch(
+            self.name, customer, filter=events.CUSTOMERS_FILTER, delete_waiting=True, **rules
+        )
 
     def _is_drained(self):
         return all(self.stage.is_drained(self.name, tenant) for tenant in self.tenants)

@@ -438,7 +438,7 @@ def test_commands_work_with_both_scopes(cluster, command_line, monkeypatch):
         run(customer, command)
     assert (
         "no admin scope for everything"
-        in command_line("erase", "shell", "--dry-run", "--token", customer)[2]
+        in command_line("erase", "shell", "--whole-tenant", "--dry-run", "--token", customer)[2]
     )
     assert OWN in run(customer, "tenant show tool-a shell") and "tool-a" in run(
         customer, "tenant show events shell"

@@ -261,7 +261,7 @@ def test_examples_of_help_work(world: World, group: str) -> None:
         world.type("spillway destination apply hooks --url-per-tenant")
     if group in ("map", "secret"):
         world.type("spillway destination apply hooks --url-per-tenant")
-        world.type("spillway destination apply billing --url https://billing.example/")
+        world.type("spillway destination apply billing --url https://billing.example.com/")
     if group in ("subscribe", "unsubscribe"):
         world.type("spillway destination apply hooks --url-per-tenant")
         world.type(
@@ -303,4 +303,6 @@ def test_examples_of_help_work(world: World, group: str) -> None:
         for example in (one for leaf in LEAVES if leaf.path[0] == group for one in leaf.examples):
             if group not in UNFILLED:
                 world.fill(dead_letter=group == "dead-letter")
+            if "delete-endpoint" in example:
+                world.type("spillway tenant apply hooks 'acme#2' --url https://acme.example/2")
             world.type(example)

@@ -237,9 +237,8 @@ async def test_deliveries_go_on_from_clear_secrets_through_two_keys(
     first_id, only_first = first.split("_")[1], site.keys.read_text()
     async with Client(site.nodes.addresses) as client:
         await configure(client, receiver.url)
-        await client.admin.update_tenants(
-            "hooks", [Tenant(f"t{i}", Endpoint(headers={"X-Own": "0"})) for i in range(CUSTOMERS)]
-        )
+        own = Endpoint(headers={"X-Own": "0"}, set_by_customer=("headers.x-own",))
+        await client.admin.update_tenants("hooks", [Tenant(f"t{i}", own) for i in range(CUSTOMERS)])
         with site.dispatcher(site.keys):
             await site.restart(first, "n1")
             assert "n2 has none" in (await site.run("secret", "reseal", site.keys, code=2))[1]
@@ -308,6 +307,18 @@ async def test_deliveries_go_on_from_clear_secrets_through_two_keys(
         }
         with site.dispatcher(only_second):
             await check_deliveries(site, client)
+
+
+async def test_resealing_sends_no_key_to_a_url_that_it_was_not_given_for(
+    cluster, command_line, receiver
+):
+    site = Site(cluster(1, ["--shards", "1"]), command_line, receiver)
+    await site.run("destination", "apply", "crm", "--url", "https://old.example/")
+    await site.run("tenant", "apply", "crm", "acme", "--with", "http.headers.X-Key=1")
+    await site.run("destination", "apply", "crm", "--url", receiver.url, "--remove", "credentials")
+    await site.restart(await site.new_key())
+    assert "an earlier URL" in (await site.run("secret", "reseal", site.keys, code=1))[1]
+    assert "are held" in (await site.run("tenant", "show", "crm", "acme"))[0]
 
 
 async def test_messages_wait_with_a_reason_for_a_dispatcher_that_has_the_key(

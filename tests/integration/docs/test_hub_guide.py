@@ -218,7 +218,13 @@ def test_events_are_delivered_and_archived_also_by_the_dispatcher_that_explain_s
     tool.waiting, tool._loses = [], False
     with tool.serving():
         hub.run(
-            "destination", "apply", "amplitude", "--url", tool.origin + tool.path, "--allow-private"
+            "destination",
+            "apply",
+            "amplitude",
+            "--url",
+            tool.origin + tool.path,
+            "--allow-private",
+            "--move-credentials",
         )
         assert "api_key" in hub.run("subscribe", "events", "acme", "amplitude")
         hub.run("tenant", "apply", "amplitude", "acme", "--value", "api_key=key-of-acme")

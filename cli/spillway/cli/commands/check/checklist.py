@@ -278,7 +278,7 @@ def _of_catalog(destinations: Iterable[Destination]) -> _Found:
                 "bridge-tls",
                 name,
                 "tenants' keys reach the bridge unencrypted; give it a certificate, and run "
-                "spillway catalog apply --existing --bridge https://HOST:PORT",
+                "spillway catalog apply --existing --bridge https://HOST:PORT --move-credentials",
             )
         if name in known and is_outdated(catalog.entry(name), destination):
             yield (
