@@ -7,9 +7,9 @@ the subscription off and on disconnects and connects it; see `subscription_chang
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any, NamedTuple
 
+import grpc
 from spillway.broker.core import features
 from spillway.broker.core.access import MANAGE
 from spillway.broker.core.directory import Destination
@@ -81,11 +81,17 @@ class EndpointLife:
                 validate_only=request.validate_only,
                 as_customer=request.as_customer,
             )
-            with suppress(AlreadyExists):
+            try:
                 (change,) = (await self._calls.patch(patch, context)).changes
-                return pb.CreateEndpointResponse(
-                    tenant=request.tenant + suffix, target=target, change=change
-                )
+            except AlreadyExists:
+                continue
+            except grpc.aio.AioRpcError as error:  # Another process leads the tenant's shard.
+                if error.code() is grpc.StatusCode.ALREADY_EXISTS:
+                    continue
+                raise
+            return pb.CreateEndpointResponse(
+                tenant=request.tenant + suffix, target=target, change=change
+            )
         raise AlreadyExists(
             "tenant",
             f"has all the endpoints that {destination.name!r} allows ({len(suffixes)}); connect or "
