@@ -192,10 +192,12 @@ def test_the_page_switches_tools_by_command_file_and_http(spillway, admin, serve
 
     on, off = (json.loads(body) for body in re.findall(r"-d '(.*?)'", PAGE["sh"], re.DOTALL))
     assert server.call("PatchTenants", **off)["changes"][0]["differences"] == [
-        "subscriptions.hooks: removed"
+        "subscriptions.hooks: removed",
+        "subscriptions.hooks.deliveries: stopped; waiting events are kept",
     ]
     assert server.call("PatchTenants", **on)["changes"][0]["differences"] == [
-        "subscriptions.hooks: on"
+        "subscriptions.hooks: on",
+        "subscriptions.hooks.deliveries: resumed",
     ]
     assert (
         "no longer" in spillway("unsubscribe", "track", "acme", "crm")
@@ -661,4 +663,5 @@ def test_a_file_that_leaves_out_a_protection_changes_nothing(spillway, admin):
     ):
         spillway(*protect)
         spillway("destination", "apply", *words, file=text)
-        assert not admin.get_destination("guarded").http.drop_fields
+        # Another node may not have applied the change yet.
+        block_until(lambda: not admin.get_destination("guarded").http.drop_fields)
