@@ -8,7 +8,8 @@ parses the event into `OptOuts`, whose `refusal` compares that with a `Tool`.
 
 Senders are sloppy, so case does not count, and odd shapes are read as they were probably meant.
 What is too large to be read counts as a refusal, and a value that says neither yes nor no is
-ignored.
+ignored. A message is delivered whole or not at all, so a list of events refuses whatever any of
+them refuses.
 """
 
 from __future__ import annotations
@@ -25,6 +26,9 @@ from spillway.contract.text import cut, printable
 # The limit for each object or list that is read, since its entries cost far more than other bytes.
 # It is the size of Segment's largest event.
 OBJECT_BYTES_MAX = 32 << 10
+# The limits for a list of events that is read: its length, and the size of the events that may opt
+# out, which is that of Segment's largest batch.
+LISTED_MAX, LISTED_BYTES_MAX = 1000, 512 << 10
 # Marks the destinations of the ClickHouse recipe, which did not always say that it is a warehouse.
 WAREHOUSE_QUERY = "FORMAT JSONEachRow"
 CATEGORY_BYTES_SHOWN = 64  # in the reason of a refusal, which the log stores
@@ -41,6 +45,12 @@ _INTEGRATIONS, _CONSENT, _PREFERENCES, _DENIED = (
     b"deniedConsentIds",
 )
 _NOT_EMPTY = re.compile(_INTEGRATIONS + rb"\s*+:\s*+(?!\{\s*+\}|\[\]|null)")
+# With an ASCII letter written as an escape, a field's name evades the searches for it. Usual
+# encoders never write one.
+_ESCAPED_LETTER = re.compile(rb"\\u00(?:[46][1-9a-fA-F]|[57][0-9aA])")
+_LIST = re.compile(rb"(?:\xef\xbb\xbf)?+\s*+\[")
+# Finds signs of a Segment event at any depth, without parsing.
+_SEGMENT = re.compile(rb'"(?:messageId"|anonymousId"|type"\s*+:\s*+"(?:%b)")' % b"|".join(_TYPES))
 # Matches a string or a number in a list of ids. A string that never ends is passed over at once.
 _ID = re.compile(rb'("(?:[^"\\]++|\\.)*+")|"[\s\S]*+|(\d++)', re.DOTALL)
 _NULL = b"null"
@@ -92,6 +102,7 @@ class OptOuts(NamedTuple):
     # The only warehouses that may have it; None: it has no such list.
     warehouse_ids: frozenset[str] | None = None
     unreadable: bool = False  # whether its consent is too large to be read
+    listed: tuple[OptOuts, ...] = ()  # of the events in its list, if it is a batch
 
     def refuses(self, tool: Tool) -> bool:
         """Returns whether a tool must not get the event."""
@@ -99,12 +110,17 @@ class OptOuts(NamedTuple):
 
     def refusal(self, tool: Tool) -> Refusal | None:
         """Returns why a tool must not get the event; None if it may."""
+        for event in self.listed:
+            if (refusal := event.refusal(tool)) is not None:
+                return refusal
         return self._lacking_consent(tool.categories) or self._opt_out(tool)
 
     @property
     def has_consent(self) -> bool:
         """Whether the categories of a tool matter for the event."""
-        return self.consent is not None or bool(self.denied) or self.unreadable
+        if self.consent is not None or self.denied or self.unreadable:
+            return True
+        return any(event.has_consent for event in self.listed)
 
     def _lacking_consent(self, categories: Sequence[str]) -> Refusal | None:
         if not categories or not self.has_consent:
@@ -142,6 +158,9 @@ class OptOuts(NamedTuple):
         if tool.warehouse and _WAREHOUSES in self.tools:
             return None if self.tools[_WAREHOUSES] else _BY_WAREHOUSES
         return None if own or tool.exempt or self.tools.get(_ALL, True) else _BY_ALL
+
+
+_REFUSES_ALL = OptOuts({_ALL: False}, unreadable=True)
 
 
 def _shown(category: str) -> str:
@@ -182,18 +201,27 @@ def tool_of(
 def has_integrations(data: bytes) -> bool:
     """Returns False if no event in some bytes has an `integrations` that says anything."""
     at = data.find(_INTEGRATIONS)  # several times as fast as the pattern
-    return at >= 0 and _NOT_EMPTY.search(data, at) is not None
+    return (at >= 0 and _NOT_EMPTY.search(data, at) is not None) or _has_escaped_letter(data)
 
 
 def may_have_consent(data: bytes) -> bool:
     """Returns False if no event in some bytes says anything about consent."""
-    # Most bytes are searched only once.
-    return _CONSENT in data and (_PREFERENCES in data or _DENIED in data)
+    return _names_consent(data) or _has_escaped_letter(data)
 
 
 def may_opt_out(data: bytes) -> bool:
     """Returns False if no event in some bytes refuses any tool."""
-    return may_have_consent(data) or has_integrations(data)
+    return _names_consent(data) or has_integrations(data)
+
+
+def _names_consent(data: bytes) -> bool:
+    # Most bytes are searched only once.
+    return _CONSENT in data and (_PREFERENCES in data or _DENIED in data)
+
+
+def _has_escaped_letter(data: bytes) -> bool:
+    at = data.find(b"\\")  # many times as fast as the pattern
+    return at >= 0 and _ESCAPED_LETTER.search(data, at) is not None
 
 
 _Fields = Callable[[bytes], list[bytes]]
@@ -220,32 +248,60 @@ def _reader(*names: str) -> _Fields:
     return values
 
 
-_event = _reader("type", "event", "messageId", "anonymousId", "integrations", "context")
+_event = _reader("type", "event", "messageId", "anonymousId", "integrations", "context", "batch")
 _context, _consent, _management = (
     _reader("consent", "consentManagement"),
     _reader("categoryPreferences"),
     _reader("deniedConsentIds"),
 )
 _object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_items = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 def read(payload: bytes) -> OptOuts | None:
-    """Returns what a payload says. Returns None if it is no Segment event, as other JSON may mean
-    anything by these fields."""
+    """Returns what a payload says. Returns None unless it is a Segment event, a list of them, or an
+    object with such a list in `batch`, as other JSON may mean anything by these fields."""
     try:
-        kind, name, message_id, anonymous_id, integrations, context = _event(payload)
-        if message_id == anonymous_id == _NULL and kind.strip(b'"').lower() not in _TYPES:
-            return None
-        opt_outs = _read_integrations(integrations)
-        # Segment passes this event on whatever the consent is, so that a tool learns of a
-        # withdrawal.
-        return (
-            opt_outs
-            if name == _CONSENT_UPDATE or not may_have_consent(context)
-            else _with_consent(opt_outs, context)
-        )
+        if not _LIST.match(payload):
+            return _read_object(payload, may_be_batch=True)
+        listed = _read_list(payload)
+        return OptOuts({}, listed=listed) if listed else None
     except TooLarge:
-        return OptOuts({_ALL: False}, unreadable=True)
+        return _REFUSES_ALL
+
+
+def _read_object(text: bytes, *, may_be_batch: bool) -> OptOuts | None:
+    """Raises TooLarge."""
+    kind, name, message_id, anonymous_id, integrations, context, batch = _event(text)
+    is_batch = may_be_batch and batch.startswith(b"[")
+    listed = _read_list(batch) if is_batch else ()
+    if (
+        message_id == anonymous_id == _NULL
+        and _unquoted(kind).lower() not in _TYPES
+        and not (listed or (is_batch and _SEGMENT.search(batch)))
+    ):
+        return None
+    opt_outs = _read_integrations(integrations)
+    # Segment passes this event on whatever the consent is, so that a tool learns of a withdrawal.
+    if name != _CONSENT_UPDATE and may_have_consent(context):
+        opt_outs = _with_consent(opt_outs, context)
+    return opt_outs._replace(listed=listed) if listed else opt_outs
+
+
+def _read_list(text: bytes) -> tuple[OptOuts, ...]:
+    """Returns what the Segment events in a list say, if they may opt out. Raises TooLarge."""
+    if not may_opt_out(text):
+        return ()
+    try:
+        items = _items(text.removeprefix(b"\xef\xbb\xbf"))
+    except (ValueError, RecursionError):
+        items = None
+    if items is not None and len(items) <= LISTED_MAX:
+        events = list(filter(may_opt_out, map(bytes, items)))
+        if sum(map(len, events)) <= LISTED_BYTES_MAX:
+            found = (_read_object(event, may_be_batch=False) for event in events)
+            return tuple(opt_outs for opt_outs in found if opt_outs is not None)
+    return (_REFUSES_ALL,) if _SEGMENT.search(text) else ()
 
 
 def _read_integrations(integrations: bytes) -> OptOuts:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from spillway.contract.odd_json import FIELDS_MAX
-from spillway.contract.opt_outs import OBJECT_BYTES_MAX, may_opt_out, read, tool_of
+from spillway.contract.opt_outs import LISTED_MAX, OBJECT_BYTES_MAX, may_opt_out, read, tool_of
 
 from tests.golden import golden
 
@@ -18,6 +18,8 @@ TOOLS = {
     "crm": tool_of("crm", [], [], "", True),
     "lake": tool_of("lake", [], [], "ignore", True),
 }
+NO_CRM = {"crm": False}
+DENIED = {"consentManagement": {"deniedConsentIds": ["Sharing"]}}
 HUGE = {f"tool {n}": True for n in range(OBJECT_BYTES_MAX // 10)}
 
 
@@ -101,7 +103,18 @@ def test_an_odd_context_refuses_nothing_and_hides_no_refusal(context):
     [
         (b'{"integrations": {"crm": false}, "type": "settings.changed", "userId": 1}', ""),
         (b'{"type": "track", "properties": {"integrations": {"crm": false}}}', ""),
-        (b'[{"type": "track", "integrations": {"crm": false}}]', ""),
+        (b'[{"type": "track", "integrations": {"crm": false}}]', "crm"),
+        (b'[{"type": "other", "integrations": {"crm": false}}, 7]', ""),
+        (b'{"type": "tr\\u0061ck", "integr\\u0061tions": {"\\u0063rm": false}}', "crm"),
+        (event(context=DENIED).replace(b"Ids", b"\\u0049ds"), "ads"),
+        (b"[%b, %b, %b]" % (event(), event(context=DENIED), event(integrations=NO_CRM)), "ads crm"),
+        (b'{"batch": [%b, %b]}' % (event(), event(context=DENIED)), "ads"),
+        (b'{"batch": [%b], "integrations": {"crm": false}}' % event(), "crm"),
+        (b'{"batch": [1], "integrations": {"crm": false}}', ""),
+        (b"[%b, NaN]" % event(integrations=NO_CRM), "ads crm"),
+        pytest.param(
+            b"[%b%b]" % (b"{}," * LISTED_MAX, event(integrations=NO_CRM)), "ads crm", id="long"
+        ),
         (b'{"type": "track", "integrations": {"crm": false}', "crm"),
         (b'{"messageId": "1", "integrations": {"crm": false}}', "crm"),
         (b'{"anonymousId": "1", "integrations": {"crm": false}}', "crm"),
@@ -144,7 +157,11 @@ def test_only_segment_events_are_read_however_they_are_written(payload, tools):
     "fields", [{}, {"integrations": {}}, {"integrations": []}, {"integrations": None}]
 )
 def test_usual_events_are_not_parsed(fields):
-    assert not may_opt_out(event(**fields))
+    assert not may_opt_out(event(**fields, name="Größe"))
+
+
+def test_the_consent_of_a_listed_event_is_compared_with_a_tenants_categories():
+    assert read(b"[%b]" % event(context=DENIED)).has_consent
 
 
 @pytest.mark.parametrize(
