@@ -199,3 +199,34 @@ def test_a_customer_cannot_take_over_a_tenant_that_is_named_like_a_source(hub):
     send(hub, "greedy~other", "ada")
     link = link_for(hub, "greedy", "--sources")
     assert add(hub, link, "greedy", "other").startswith("ALREADY_EXISTS")
+
+
+def test_a_new_source_escapes_no_field_rule_or_consent_category(hub):
+    def rules_of(tenant):
+        found = hub.call("GetTenant", destination="crm", tenant=tenant)["tenant"]
+        return (
+            found["http"]["drop_fields"],
+            found["http"]["hash_fields"],
+            found["consent_categories"],
+        )
+
+    apply = "tenant", "apply", "crm", "private"
+    rules = "--drop-field", "context.ip", "--hash-field", "userId", "--consent-category", "C4"
+    hub.run(*apply, "--url", "https://a.example", *rules)
+    link = link_for(hub, "private", "--sources")
+    assert add(hub, link, "private", "dev") == {"added": ["dev"]}
+    assert rules_of("private~dev") == (["context.ip"], ["userId"], ["C4"])
+
+    connected = {
+        "name": "private~dev",
+        "subscriptions": {"crm": {"http": {"url": "https://b.example"}}},
+    }
+    assert "changes" in ask(
+        hub, f"{link}~dev", "PatchTenants", destination="events", tenants=[connected]
+    )
+    emptied = {"tenants": [{"name": "private~dev"}], "update_mask": ["http.drop_fields"]}
+    ask(hub, f"{link}~dev", "PatchTenants", destination="crm", **emptied)
+    assert rules_of("private~dev") == (["context.ip"], ["userId"], ["C4"])
+
+    hub.run(*apply, "--customer", "--drop-field", "context")
+    assert rules_of("private")[0] == rules_of("private~dev")[0] == ["context"]

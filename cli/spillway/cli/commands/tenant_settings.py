@@ -179,7 +179,8 @@ async def apply(
         bool,
         typer.Option(
             "--customer",
-            help="Give each source of the customer TENANT this weight, limit or storage quota.",
+            help="Give each source of the customer TENANT this weight, limit or storage quota, or "
+            "these field rules or consent categories.",
         ),
     ] = False,
     dry_run: DryRun = False,
@@ -254,10 +255,12 @@ async def apply(
 
     settings, paths = with_texts(given, texts), mask + update_mask(texts)
     # A URL or a key that all sources shared would mix their events at the receiver.
-    only_limits = paths and all(path.partition(".")[0] == "policy" for path in paths)
-    if by_customer and (etag or not only_limits):
+    rules = ("http.drop_fields", "http.hash_fields", "consent_categories")
+    can_share = paths and all(path.partition(".")[0] == "policy" or path in rules for path in paths)
+    if by_customer and (etag or not can_share):
         raise typer.BadParameter(
-            "is only for a weight, limit or retention, as in --with limit.messages_per_second=50",
+            "is only for a weight, limit or retention, as in --with limit.messages_per_second=50, "
+            "and for field rules and consent categories",
             param_hint="--customer",
         )
     options = ChangeOptions(

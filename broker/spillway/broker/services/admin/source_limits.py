@@ -1,8 +1,8 @@
 """Keeps a customer from gaining anything but an empty tenant when it adds a source.
 
-Nothing that delivers or stores events knows of sources, so limits and pauses apply to single
-tenants. A new source therefore gets a copy of the first source's limits, and a customer whose
-deliveries an operator has stopped cannot add one.
+Nothing that delivers or stores events knows of sources, so limits, rules and pauses apply to single
+tenants. A new source therefore gets a copy of the first source's limits, field rules and consent
+categories, and a customer whose deliveries an operator has stopped cannot add one.
 """
 
 from __future__ import annotations
@@ -30,17 +30,20 @@ from spillway.broker.services.auth.audit import gather
 from spillway.broker.services.rpc.cached_sources import settings_of
 from spillway.broker.services.rpc.principal import TRUSTED, enter
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.contract.http.customers import operator_paths
+from spillway.contract.http.fields import RULE_LISTS
 from spillway.contract.sources import split_source
 from spillway.primitives.chunks import chunks
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import GetErasuresRequest, GetErasuresResponse
+from spillway.v1.http_pb2 import Endpoint
 
 T = TypeVar("T")
 Handler = Callable[[Any, Any], Awaitable[T]]
 
 
 class SourceLimits:
-    """Checks that a customer may add sources, and copies its limits to them."""
+    """Checks that a customer may add sources, and copies its limits and rules to them."""
 
     def __init__(
         self,
@@ -99,8 +102,9 @@ class SourceLimits:
             raise AlreadyExists("names", f"{split_source(tenant)[1]!r} is taken; choose another")
 
     async def copy(self, customer: str, tenants: Sequence[str], context: Any) -> None:
-        """Gives new sources the weight, limit and storage quota that the customer's first source
-        has in each destination. A source keeps those that an operator has set for it already."""
+        """Gives new sources the weight, limit, storage quota, field rules and consent categories
+        that an operator has set for the customer's first source in each destination. A source keeps
+        those that an operator has set for it already."""
         candidates = {
             encode_subject(destination.name, customer): destination
             async for destination in self._shards.sliced(
@@ -113,6 +117,30 @@ class SourceLimits:
             limits = _limits_of(destination, customer, found[subject])
             if limits != UNSET:
                 await self._copy_to(destination, limits, tenants, context)
+            await self._copy_rules(destination, found[subject], tenants, context)
+
+    async def _copy_rules(
+        self, destination: Destination, first: TenantSettings, tenants: Sequence[str], context: Any
+    ) -> None:
+        endpoint = Endpoint.FromString(first.endpoint)
+        # Rules stay stored if a destination loses `http`, but no new ones can be set then.
+        lists = RULE_LISTS if destination.http is not None else ()
+        rules = {name: paths for name in lists if (paths := operator_paths(endpoint, name))}
+        mask = [f"http.{name}" for name in rules]
+        mask += ["consent_categories"] * bool(first.consent_categories)
+        if not mask:
+            return
+        subjects = {encode_subject(destination.name, tenant): tenant for tenant in tenants}
+        request = pb.PatchTenantsRequest(destination=destination.name, update_mask=mask)
+        for subject, settings in (await settings_of(self._cache, set(subjects))).items():
+            own = Endpoint.FromString(settings.endpoint)
+            tenant = request.tenants.add(
+                name=subjects[subject],
+                consent_categories=settings.consent_categories or first.consent_categories,
+            )
+            for name, paths in rules.items():
+                getattr(tenant.http, name).extend(dict.fromkeys((*getattr(own, name), *paths)))
+        await _as_node(self._patch_tenants, request, context)
 
     async def _copy_to(
         self, destination: Destination, limits: TenantSettings, tenants: Sequence[str], context: Any
