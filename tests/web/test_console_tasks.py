@@ -674,6 +674,17 @@ def test_a_destination_is_offered_on_a_new_route_and_taken_back(page, server):
     assert take_back("warehouse", "deletes the route") == "spillway route delete new"
     assert targets() == []
 
+    tables = {"name": "tables", "http": {"warehouse": "postgres", "url_per_tenant": True}}
+    server.call("CreateDestination", destination=tables)
+    filtered = {"destination": "hooks", "by_subscription": True, "filter": "key != 'internal'"}
+    route = {"source": "new", "targets": [filtered, {"destination": "warehouse"}]}
+    server.call("CreateRoute", route=route)
+    page.visit("routes")
+    assert "--remove filter_for_warehouses" in take_back("hooks", "will then load those events")
+    assert targets() == [("warehouse", False)]
+    server.call("DeleteRoute", source="new")
+    server.call("DeleteDestination", name="tables")
+
 
 def test_the_log_is_on_the_pages_of_a_customer_and_its_tool_and_a_stuck_user_is_named(page, server):
     page.visit("customer", tenant="globex")

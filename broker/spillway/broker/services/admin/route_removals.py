@@ -1,4 +1,4 @@
-"""Refuses a change of a route that would cut off subscribers or remove a filter without saying so.
+"""Refuses a change of a route that would silently cut off subscribers or an archive, or a filter.
 
 The meta group knows nothing of subscriptions, which are in the tenants' home shards. So the node
 that the client has called makes this check, for real changes and for dry runs.
@@ -40,9 +40,28 @@ async def check_route_removals(
     subscribed = await _with_subscribers(before.source, left_out, list_tenants)
     removals = [
         *route_removals(before, wanted, subscribed),
+        *_archives_left_out(directory, before, wanted),
         *_lifted_from_warehouses(directory, before, wanted),
     ]
     check_removals("route", removals, remove)
+
+
+def _archives_left_out(directory: Directory, before: pb.Route, wanted: pb.Route) -> list[Removal]:
+    """No replay brings back the events that an archive misses, and no warehouse gets them."""
+    kept = {target.destination for target in wanted.targets}
+    return [
+        Removal(f"targets.{name}", f"the target {name!r}, which may archive the route's events")
+        for target in before.targets
+        if (name := target.destination) not in kept and _may_be_archive(directory, name)
+    ]
+
+
+def _may_be_archive(directory: Directory, name: str) -> bool:
+    """Nodes learn of an archive only when it is first scrubbed. Until then, its policy is the only
+    sign of it."""
+    found = directory.destinations.get(name)
+    is_like_one = found is not None and found.http is None and not found.policy.ordered
+    return is_like_one or name in directory.archives
 
 
 def _lifted_from_warehouses(

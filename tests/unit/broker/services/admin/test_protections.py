@@ -166,3 +166,11 @@ async def test_a_target_gets_more_messages_only_by_name(offered, field):
     with naming(f"targets.x.{field}"):
         await route(offered, target)
     await route(offered, target, remove=[f"targets.x.{field}"])
+
+
+async def test_an_archive_leaves_a_route_only_by_name(leader):
+    await update(leader, policy={"unordered": True})
+    await route(leader, ALWAYS, {"destination": "x"})
+    with naming("targets.x"):
+        await route(leader, ALWAYS)
+    await route(leader, ALWAYS, remove=["targets.x"])

@@ -29,6 +29,24 @@ async function warningsOf(route, paths, options, fieldOf = () => undefined) {
   throw Object.assign(new Error(text), { code: "INVALID_ARGUMENT", field: fieldOf(path) });
 }
 
+const WAREHOUSE_FILTER = "filter_for_warehouses";
+
+/** Returns the paths that a route without a destination must name, and what the viewer has to know before confirming. */
+async function removalOf(route, destination, options) {
+  const remove = [`targets.${destination}`];
+  if (!route.targets.length) return { remove, warnings: [] };
+  try {
+    return { remove, warnings: await warningsOf(route, remove, options) };
+  } catch (error) {
+    if (!error.message.includes(`(${WAREHOUSE_FILTER})`)) throw error;
+  }
+  remove.push(WAREHOUSE_FILTER);
+  const warning =
+    "This removes the last filter that keeps some of the route's events from customers. " +
+    "Warehouses without a filter of their own will then load those events.";
+  return { remove, warnings: [warning, ...(await warningsOf(route, remove, options))] };
+}
+
 /** Makes the call that `check` has planned, and so exactly what the viewer was shown. */
 const asPlanned = {
   method: "UpdateRoute",
@@ -163,17 +181,16 @@ export const takeBack = () => ({
     const taken = old?.targets.find((one) => one.destination === destination);
     if (!taken) throw fieldError("destination", "The destination is no longer on this route.");
     const route = { ...old, targets: old.targets.filter((one) => one !== taken) };
-    const remove = [`targets.${destination}`];
-    const warnings = route.targets.length ? await warningsOf(route, remove, options) : [];
+    const { remove, warnings } = await removalOf(route, destination, options);
     this.planned = route.targets.length
       ? ["UpdateRoute", { route, remove }]
       : ["DeleteRoute", { source, etag: route.etag }];
-    return { route, taken, warnings };
+    return { route, taken, remove, warnings };
   },
   command: ({ values: { source, destination } }, answer) =>
     answer?.route.targets.length === 0
       ? command("route delete", [source])
-      : command("route remove", [source, destination]),
+      : command("route remove", [source, destination], { "--remove": answer?.remove[1] }),
   says(_, { route, taken, warnings }) {
     const last =
       `Removing the last destination deletes the route. First stop the producers that send to “${name(route.source)}”, ` +
