@@ -1,4 +1,4 @@
-"""Leaves a user's id out of listed attempts and deliveries, where field rules hide it.
+"""Leaves a user's id out of listed attempts and deliveries, where field rules may hide it.
 
 Stored records keep their ordering key, because erasures and searches find them by it. A node cannot
 show the receiver's hash instead, since the key for hashes may be sealed.
@@ -15,7 +15,8 @@ from spillway.broker.runtime.destinations.ignored_rules import hides_fields
 from spillway.broker.runtime.peers.tenant_cache import SubscriptionLookup, TenantCache
 from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
-from spillway.contract.field_rules import PART_LENGTH_MIN, FieldRules
+from spillway.contract.field_paths import paths_of_rule
+from spillway.contract.field_rules import PART_LENGTH_MIN
 from spillway.contract.http.fields import HIDDEN
 from spillway.contract.http.inheritance import under_owner
 from spillway.contract.trial import is_test_key
@@ -80,8 +81,13 @@ def _tenant_hides_user(lookup: SubscriptionLookup, subject: Subject, owner: Subj
 
 
 def _hides_user(http: Endpoint | HttpTarget) -> bool:
-    rules = FieldRules(http.drop_fields, http.hash_fields)
-    return bool(rules.hides("userId") or rules.hides("anonymousId"))
+    """A record does not say which field its key came from, so any rule counts. The exception is
+    Segment's `context`, which describes the device and the page, apart from its `traits`."""
+    return any(
+        path[0] != "context" or path[1:2] in ((), (None,), ("traits",))
+        for rule in (*http.drop_fields, *http.hash_fields)
+        for path in paths_of_rule(rule).values()
+    )
 
 
 def _hide(records: list[AttemptOrDelivery]) -> None:

@@ -43,7 +43,14 @@ async def shown(world):
 
 
 @OWNERS
-@pytest.mark.parametrize("rule", [{"hash_fields": ["userId"]}, {"drop_fields": ["anonymousId"]}])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"hash_fields": ["userId"]},
+        {"drop_fields": ["customer.email"]},
+        {"drop_fields": ["context.ip;context.traits.email"]},
+    ],
+)
 async def test_lists_lack_a_hidden_user_who_can_still_be_looked_up(leader, tenant, rule):
     await send(leader, ORDER, key=USER)
     await send(leader, "plain", key=USER)
