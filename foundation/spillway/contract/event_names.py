@@ -1,6 +1,6 @@
 """Finds the name of an event, and matches it against a tenant's choice of events. Pure.
 
-The name comes from a field of the JSON payload, such as `event`, or else from a header.
+The name comes from a header, or else from a field of the JSON payload, such as `event`.
 
 A *choice* is a list of entries. Each is an exact name, or a pattern in which `*` stands for any
 text. Version 0.6.0 had no patterns, and what it stored keeps its meaning. So a `*` alone does not
@@ -25,7 +25,7 @@ EVENT_NAME_BYTES_MAX: Final = 100
 # The first of these fields that holds a non-empty string is the name. Segment's track calls have
 # "event". Its other calls, and CloudEvents, have "type".
 NAME_FIELDS: Final = ("event", "event_type", "eventType", "type")
-# Names an event whose payload does not, as with the webhooks of GitHub and Shopify.
+# Outranks those fields, because a sender that sets it may mean something else by them.
 NAME_HEADER: Final = "event-type"
 EVENTS_MAX: Final = 200  # that a subscription or a tenant can choose
 WILDCARD: Final = "*"
@@ -69,7 +69,7 @@ class Content(Protocol):
 def name_of_message(message: Content) -> str:
     """Returns the name of an event as it is shown; "" if neither its payload nor its headers have
     one."""
-    return name_of(message.payload) or name_in_headers(message.headers)
+    return name_in_headers(message.headers) or name_of(message.payload)
 
 
 def name_in_headers(headers: Mapping[str, str]) -> str:

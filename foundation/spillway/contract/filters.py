@@ -319,7 +319,7 @@ def refusal_of(
             return PASSES
         try:
             test = compile_filter(text)
-            name = (name_of(payload) or name_in_headers(headers)) if test.events else ""
+            name = (name_in_headers(headers) or name_of(payload)) if test.events else ""
             if test.matches(headers, tenant, key, id, name):
                 return PASSES
             if test.chooses(name):

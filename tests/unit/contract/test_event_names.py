@@ -163,7 +163,7 @@ def test_reading_ends_at_its_limits_and_says_so(rest):
 def test_a_header_names_an_event_whose_payload_does_not():
     headers = {"event-type": "orders/paid"}
     assert name_of_message(Message(payload=b'{"id": 7}', headers=headers)) == "orders/paid"
-    assert name_of_message(Message(payload=b'{"type": "own"}', headers=headers)) == "own"
+    assert name_of_message(Message(payload=b'{"type": "own"}', headers=headers)) == "orders/paid"
     assert name_of_message(Message(payload=b"{}")) == ""
     assert passes([filter_of(["orders/paid"], "")], headers, "", "", "", b"payload=form")
 

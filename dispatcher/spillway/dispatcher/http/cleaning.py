@@ -131,9 +131,7 @@ class Cleaner:
         plan = self._plan
         if plan is None:
             return self._hide(message, event, payload, key, hasher)
-        name, rule = plan.book.choose(event, "")
-        if not name:  # only now, because reading the headers takes time
-            name, rule = plan.book.choose(event, name_in_headers(message.headers))
+        name, rule = plan.book.choose(event, name_in_headers(message.headers))
         evaluator = self._evaluator_for(plan, rule)
         if evaluator is None or not evaluator.is_short(payload, _NO_VARIABLES):
             return None

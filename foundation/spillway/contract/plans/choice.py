@@ -47,8 +47,8 @@ class RuleBook:
 
     def choose(self, event: dict[str, Any], header_name: str) -> tuple[str, int]:
         """Returns the name under which an event's violations are reported, and the number of its
-        rule. `header_name` is the name from the message's headers, which counts if the event has
-        none."""
+        rule. `header_name` is the name from the message's headers, which outranks the event's
+        own."""
         kind, name = kind_and_name(event, header_name)
         if kind != TRACK:
             number = self._rule_in_calls(event, kind, _page_name(event)) if self._calls else None
@@ -86,6 +86,8 @@ class RuleBook:
 def kind_and_name(event: dict[str, Any], header_name: str) -> tuple[str, str]:
     """Returns an event's type of call and its name. Calls other than track calls have their type as
     their name. An event that is no Segment call counts as a track call."""
+    if header_name:
+        return TRACK, header_name
     kind = event.get("type")
     if isinstance(kind, str) and kind in OTHER_CALL_TYPES:
         return kind, kind
@@ -93,7 +95,7 @@ def kind_and_name(event: dict[str, Any], header_name: str) -> tuple[str, str]:
         name = event.get(field)
         if isinstance(name, str) and name:
             return TRACK, name
-    return TRACK, header_name
+    return TRACK, ""
 
 
 def _page_name(call: dict[str, Any]) -> str:

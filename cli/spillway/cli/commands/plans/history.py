@@ -29,7 +29,7 @@ async def read_history(
             for (unix_ms, _, _), event in batch:
                 if not erased.covers(event.tenant, event.key, unix_ms):
                     payload = event.content
-                    take(name_of(payload) or name_in_headers(event.headers), payload)
+                    take(name_in_headers(event.headers) or name_of(payload), payload)
 
 
 def _stop(damage: Damaged) -> None:
