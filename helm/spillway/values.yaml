@@ -548,8 +548,8 @@ web:
     host: ""
     # -- Secret with the certificate for the public host name.
     tlsSecret: ""
-    # -- Path prefixes to expose. Use [/hooks, /customers] to expose only incoming webhooks and the portal.
-    paths: [/]
+    # -- Path prefixes to expose, which you must list. [/hooks, /customers] exposes incoming webhooks and the portal, and [/] also the console and the whole API.
+    paths: []
     # -- Ingress annotations, such as the body size limit.
     annotations: {}
   httpRoute:
@@ -559,8 +559,8 @@ web:
     parentRefs: []
     # -- Public host names. Defaults to the listener's host names.
     hostnames: []
-    # -- Path prefixes to expose. Use [/hooks, /customers] to expose only incoming webhooks and the portal.
-    paths: [/]
+    # -- Path prefixes to expose, which you must list. [/hooks, /customers] exposes incoming webhooks and the portal, and [/] also the console and the whole API.
+    paths: []
     # -- Request timeout, such as 75s. Allow for /v1/receive, which waits up to 60 s. Defaults to the gateway's timeout.
     timeout: ""
     # -- HTTPRoute annotations.

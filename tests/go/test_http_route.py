@@ -41,7 +41,10 @@ def test_the_route_fits_the_standard_channel(tmp_path: Path) -> None:
     full = CASES["web behind a gateway"]
     least = {
         **full,
-        "web": {**full["web"], "httpRoute": {"enabled": True, "parentRefs": [{"name": "public"}]}},
+        "web": {
+            **full["web"],
+            "httpRoute": {"enabled": True, "parentRefs": [{"name": "public"}], "paths": ["/"]},
+        },
     }
 
     for values in (full, least):

@@ -88,7 +88,7 @@ WEB_CASES: dict[str, Values] = {
         "web": {
             "enabled": True,
             "behindProxy": True,
-            "ingress": {"enabled": True, "host": "queue.example.com"},
+            "ingress": {"enabled": True, "host": "queue.example.com", "paths": ["/"]},
         },
     },
     "web behind a gateway": {

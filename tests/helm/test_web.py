@@ -123,7 +123,7 @@ def test_the_program_is_told_whose_address_to_store() -> None:
     )
     networks, ingress = (
         ["198.51.100.0/24", "2001:db8::/32"],
-        {"enabled": True, "host": "queue.example.com", "tlsSecret": "public"},
+        {"enabled": True, "host": "queue.example.com", "tlsSecret": "public", "paths": ["/"]},
     )
     proxied = options_of(
         render(with_web(SECURE, tlsSecret="own", ingress=ingress, trustedProxies=networks))
@@ -352,6 +352,8 @@ def test_network_policies_let_calls_through() -> None:
             with_web({}, hooks=[{"name": "a", "destination": "b", "secrets": SIGNED["secrets"]}]),
             '"a" has secrets but no sender.*github',
         ),
+        (with_web(SECURE, behindProxy=True, ingress=INGRESS), "set web.ingress.paths"),
+        (with_web(SECURE, behindProxy=True, httpRoute=ROUTE), "set web.httpRoute.paths"),
     ],
 )
 def test_the_templates_refuse(values: Values, why: str) -> None:

@@ -113,6 +113,11 @@
 {{- if eq (toString $w.tokenSecret) (include "spillway.adminTokenSecret" .) }}
 {{- fail "web.tokenSecret names the admin token, but hooks need a token that can only produce: remove web.tokenSecret, and the chart generates a token" }}
 {{- end }}
+{{- range $name, $entry := pick $w "ingress" "httpRoute" }}
+{{- if and $entry.enabled (not $entry.paths) }}
+{{- fail (printf "web.%s is enabled without paths: set web.%s.paths to what the public needs, such as [/hooks, /customers, /v1/batch], or to [/] to expose the console and the whole API" $name $name) }}
+{{- end }}
+{{- end }}
 {{- $names := list }}
 {{- range $w.hooks }}
 {{- if has .name $names }}

@@ -1,7 +1,7 @@
 {{/* The values under `web`, as JSON. `helm upgrade --reuse-values` from a release without them brings no defaults, so they stand here, too. */}}
 {{- define "spillway.webValues" -}}
 {{- $given := deepCopy (default dict .Values.web) }}
-{{- $defaults := dict "replicas" 2 "graceSeconds" 15 "contextIp" true "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" (list "/")) "httpRoute" (dict "paths" (list "/")) }}
+{{- $defaults := dict "replicas" 2 "graceSeconds" 15 "contextIp" true "service" (dict "type" "ClusterIP" "port" 8070) "ingress" (dict "paths" list) "httpRoute" (dict "paths" list) }}
 {{- if not (hasKey $given "resources") }}
 {{- $_ := set $given "resources" (dict "requests" (dict "cpu" "250m" "memory" "128Mi") "limits" (dict "memory" "1Gi")) }}
 {{- end }}
