@@ -86,11 +86,11 @@ class RuleBook:
 def kind_and_name(event: dict[str, Any], header_name: str) -> tuple[str, str]:
     """Returns an event's type of call and its name. Calls other than track calls have their type as
     their name. An event that is no Segment call counts as a track call."""
+    kind = event.get("type")
+    if isinstance(kind, str) and kind in OTHER_CALL_TYPES and header_name in ("", kind):
+        return kind, kind
     if header_name:
         return TRACK, header_name
-    kind = event.get("type")
-    if isinstance(kind, str) and kind in OTHER_CALL_TYPES:
-        return kind, kind
     for field in _NAME_FIELDS:
         name = event.get(field)
         if isinstance(name, str) and name:

@@ -10,13 +10,14 @@ from spillway.archive.errors import Damaged
 from spillway.archive.merging import START, Selection, merged
 from spillway.archive.objects import Archive
 from spillway.client import Admin
-from spillway.contract.event_names import name_in_headers, name_of
+from spillway.contract.event_names import name_in_headers
 
 
 async def read_history(
     admin: Admin, archive: Archive, chosen: Selection, take: Callable[[str, bytes], None]
 ) -> None:
-    """Calls `take` with the name and payload of each event. Raises SpillwayError, StoreError."""
+    """Calls `take` with the name in each event's headers, if any, and with its payload. Raises
+    SpillwayError, StoreError."""
     source = (await archive.label()).destination
     # The archive's list lacks the latest erasures, and the cluster forgets old ones.
     latest, _ = await erasures.list_in_cluster(admin, "")
@@ -28,8 +29,7 @@ async def read_history(
         async for batch in batches:
             for (unix_ms, _, _), event in batch:
                 if not erased.covers(event.tenant, event.key, unix_ms):
-                    payload = event.content
-                    take(name_in_headers(event.headers) or name_of(payload), payload)
+                    take(name_in_headers(event.headers), event.content)
 
 
 def _stop(damage: Damaged) -> None:

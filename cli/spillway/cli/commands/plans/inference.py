@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 from genson import SchemaBuilder
 from spillway.contract import exact_json
-from spillway.contract.event_names import name_of, shown_name
+from spillway.contract.event_names import shown_name
 from spillway.contract.plans.checker import VALIDATING_STEPS_MAX
 from spillway.contract.plans.choice import kind_and_name
 from spillway.contract.plans.plan import (
@@ -67,7 +67,7 @@ class Inference:
         self._room_bytes = PLAN_BYTES_MAX - FIELD_BYTES
         self._has_unplanned = False
 
-    def add(self, name: str, payload: bytes) -> None:
+    def add(self, header_name: str, payload: bytes) -> None:
         """Widens the plan so that an event passes."""
         self.events += 1
         try:
@@ -77,8 +77,7 @@ class Inference:
             return
         is_object = isinstance(event, dict)
         self.invalid += is_object and bool(faults_of(event))
-        if is_object and name == name_of(payload):  # otherwise a header has named it
-            name = shown_name(kind_and_name(event, "")[1])
+        name = shown_name(kind_and_name(event, header_name)[1]) if is_object else header_name
 
         key = name, is_object and event.get("type") == TRACK and name in OTHER_CALL_TYPES
         if key not in self._shapes:

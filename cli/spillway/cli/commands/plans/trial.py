@@ -39,9 +39,9 @@ class Trial:
         self._tally = Tally()
         self._checkers = Checkers(plan)
 
-    def add(self, name: str, payload: bytes) -> None:
-        """Checks and counts one event. The name counts if the payload has none."""
-        name, checked = self._checkers.check(payload, name)
+    def add(self, header_name: str, payload: bytes) -> None:
+        """Checks and counts one event."""
+        name, checked = self._checkers.check(payload, header_name)
         self.events += 1
         self.violating += bool(checked.violations)
         self._tally.add(name, checked, KINDS_MAX)

@@ -169,7 +169,7 @@ async def test_a_target_gets_more_messages_only_by_name(offered, field):
 
 
 async def test_an_archive_leaves_a_route_only_by_name(leader):
-    await update(leader, policy={"unordered": True})
+    await update(leader, policy={"ordering": "ORDERING_UNORDERED"})
     await route(leader, ALWAYS, {"destination": "x"})
     with naming("targets.x"):
         await route(leader, ALWAYS)

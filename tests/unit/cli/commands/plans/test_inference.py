@@ -23,7 +23,7 @@ VALUES = st.recursive(
 
 
 def inferred(events):
-    """Returns the inference for (name, event) pairs, once it is shown to fit them."""
+    """Returns the inference for (header name, event) pairs, once it is shown to fit them."""
     payloads = [(name, json.dumps(event).encode()) for name, event in events]
     inference = Inference()
     for name, payload in payloads:
@@ -89,9 +89,14 @@ def test_a_trial_names_all_wrong_types_of_a_field_in_one_row():
 def test_calls_are_described_by_their_type_first():
     call = {"userId": "ada", "event": "screen"}
     events = [
-        ("screen", call | {"type": "track", "properties": {"a": 1}}),
-        ("Home", call | {"type": "screen", "event": "Home", "properties": {"a": "text"}}),
+        ("", call | {"type": "track", "properties": {"a": 1}}),
+        ("", call | {"type": "screen", "event": "Home", "properties": {"a": "text"}}),
     ]
     plan = inferred(events).plan()
     assert list(plan["events"]) == ["screen"]
     assert [(one["type"], one["name"]) for one in plan["calls"]] == [("track", "screen")]
+
+
+def test_a_header_outranks_the_type_in_a_payload():
+    events = [("invoice.paid", {"type": "card"}), ("team.created", {"event": "party"})]
+    assert sorted(inferred(events).plan()["events"]) == ["invoice.paid", "team.created"]
