@@ -103,9 +103,10 @@ def test_a_destination_is_tried_created_read_and_changed(server):
         "X-Key"
     ].startswith("sealed:")
     assert apply(server, "crm", fields={"ttl": "2h"}, etag=made["etag"]) == ("ABORTED", "etag")
-    assert apply(server, "crm", fields={"http.url": "http://127.0.0.1:1/"}, validate_only=True)[
-        "warnings"
-    ][0].startswith("http.url: ")
+    elsewhere = {"fields": {"http.url": "http://127.0.0.1:1/"}, "validate_only": True}
+    assert apply(server, "crm", **elsewhere)[0] == "INVALID_ARGUMENT"
+    moved = apply(server, "crm", **elsewhere, move_credentials=True)
+    assert moved["warnings"][0].startswith("http.url: ")
     assert stored(server, "crm")["etag"] == changed["etag"]
 
 
