@@ -62,6 +62,7 @@ class EndpointLife:
     ) -> pb.CreateEndpointResponse:
         """See admin_service.proto."""
         self._meta_leader.meta.require(features.ENDPOINT_STEPS)
+        check_name("source", request.source)
         check_name("tenant", request.tenant, empty=True)
         destination = await self._meta_leader.known("destination", request.destination)
         if owner_of(destination.policy, request.tenant) != request.tenant:
