@@ -58,6 +58,8 @@ CHOICES = {
 IMPOSSIBLE = {
     "RedriveDeadLetters": "no such dead letter",
     "ForgetTables": "is no warehouse",
+    "CreateEndpoint": "add it to the route, with by_subscription",
+    "DeleteEndpoint": "has no endpoint at",
     "DrainNode": "is the last one",
     "RemoveNode": "is the last one",
     "DemoteNode": "not a majority",
