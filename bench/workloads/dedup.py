@@ -6,6 +6,9 @@ cost. The CPU time is that of the whole process, with RocksDB's flushes and comp
 
 Compactions come in bursts, which a row with few events would get whole or not at all. So their time
 is spread over all new events.
+
+The raw limit is what the ids add to RocksDB alone, in the same two stores: to one lookup and one
+write for a new id, and to one lookup for a duplicate.
 """
 
 from __future__ import annotations
@@ -26,7 +29,7 @@ from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import simple_service_pb2 as pb
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 
-from bench.harness.dedup_store import SHARDS, fill
+from bench.harness.dedup_store import SHARDS, fill, raw_costs
 from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import TICKS, exact_cpu_seconds, meter, peak_rss_bytes, tree_bytes
 from bench.plan import Plan, say
@@ -38,6 +41,8 @@ TENANTS, KEYS = 200, 10_000
 CALL_EVENTS = 500
 # The rows with new ids: the events in a call, and the part of `events` that the row sends.
 NEW_IDS = {"single": (1, 200), "batch": (20, 20), "bulk": (CALL_EVENTS, 1)}
+# Without messages beside them, it takes more ids to cause compactions.
+RAW_IDS_PER_EVENT = 5
 PAYLOAD = b"x" * 100
 CALL_SECONDS = 120.0
 # A node has finished its compactions when it uses less of a core than this.
@@ -50,7 +55,8 @@ def measure(plan: Plan) -> dict[str, Any]:
     say(f"dedup: writing {ids:,} ids")
     prepare(plan.directory / "empty", 0, events)
     prepare(plan.directory / "full", ids, events)
-    return {"ids": ids, **compare(plan.directory, events)}
+    found = compare(plan.directory, events)
+    return {"ids": ids, **found, "raw": raw_limit(plan.directory, events)}
 
 
 def prepare(directory: Path, ids: int, events: int) -> None:
@@ -61,11 +67,27 @@ def prepare(directory: Path, ids: int, events: int) -> None:
         client.admin.create_route(Route(ROUTE, (RouteTarget(DESTINATION),)))
     if not ids:
         return
+    fill(directory / "n1" / "state", ids, _known_digests(events), events, int(time.time() * 1000))
+
+
+def _known_digests(events: int) -> dict[int, list[bytes]]:
+    """Returns the digests of the ids that are sent as duplicates, by shard."""
     known = defaultdict(list)
     for number in _repeated(events):
         queue = queue_key(ROUTE, *_user(number))
         known[shard_of(queue, len(SHARDS))].append(dedup_digest(queue, f"id-{number}"))
-    fill(directory / "n1" / "state", ids, known, events, int(time.time() * 1000))
+    return known
+
+
+def raw_limit(directory: Path, events: int) -> dict[str, dict[str, float]]:
+    """Returns the µs that the bare stores of the stopped nodes take for an id."""
+    known = _known_digests(events)
+    found = {
+        name: raw_costs(directory / name / "n1" / "state", known, RAW_IDS_PER_EVENT * events)
+        for name in ("empty", "full")
+    }
+    say(f"dedup: RocksDB alone: {found}")
+    return found
 
 
 def compare(directory: Path, events: int) -> dict[str, Any]:
