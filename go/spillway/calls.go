@@ -15,11 +15,11 @@ import (
 
 const retryTime = 10 * time.Second // for calls without a deadline
 
-// once says whether repeating a request would make a second secret, or queue messages twice.
+// once says whether repeating a request would make a second secret or endpoint, or queue messages twice.
 func once(request any) bool {
 	switch r := request.(type) {
 	case *pb.CreateTokenRequest, *pb.CreatePortalLinkRequest, *pb.CreateWriteKeyRequest,
-		*pb.RotateSigningSecretRequest, *pb.SendTestEventRequest:
+		*pb.CreateEndpointRequest, *pb.RotateSigningSecretRequest, *pb.SendTestEventRequest:
 		return true
 	case *pb.ReplayMessagesRequest:
 		return r.GetRequestId() == ""

@@ -180,6 +180,12 @@ func TestAWriteKeyIsNotCreatedTwice(t *testing.T) {
 	}
 }
 
+func TestAnEndpointIsNotCreatedTwice(t *testing.T) {
+	if !once(&pb.CreateEndpointRequest{}) {
+		t.Fatal("a repeated CreateEndpoint would deliver each event twice")
+	}
+}
+
 func TestADestinationTooManyHoldsUpNobodyElse(t *testing.T) {
 	full := result{refusal: &pb.ItemError{Code: pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED, Field: "records[0]"}}
 	tooMany := result{refusal: &pb.ItemError{Code: pb.ErrorCode_ERROR_CODE_RESOURCE_EXHAUSTED, Field: "records[0].destination"}}

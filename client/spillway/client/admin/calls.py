@@ -32,12 +32,13 @@ from spillway.client.net.topology import Router
 TIMEOUT_SECONDS = 10.0
 ATTEMPT_SECONDS_MAX = 6.0  # of the timeout, for one node; a broker waits up to 5 s for a leader
 
-# Repeating one of these calls would make a second secret, which nobody has seen, or a second event.
-# Each has what the caller should do if its outcome is unknown.
+# Repeating one of these calls would make a second secret, which nobody has seen, a second endpoint
+# or a second event. Each has what the caller should do if its outcome is unknown.
 _NOT_REPEATABLE = {
     "CreateToken": "list the tokens, and revoke the new one if it exists",
     "CreateWriteKey": "list the tenant's write keys, and replace the new one if it exists",
     "CreatePortalLink": "create another link",
+    "CreateEndpoint": "list the tenant's endpoints, and rotate the secret of a new one",
     "SendTestEvent": "look for the event before you send another",
 }
 # What gRPC or a node says of a call that has certainly had no effect.

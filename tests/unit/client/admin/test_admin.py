@@ -44,6 +44,7 @@ from spillway.client import (
     RouteNotFound,
     RouteTarget,
     StallCause,
+    Subscription,
     TenantPolicy,
     TenantStats,
     Unavailable,
@@ -647,17 +648,18 @@ async def test_a_call_that_makes_a_secret_is_repeated_only_if_it_had_no_effect(
             await context.abort(grpc.StatusCode.UNAVAILABLE, details)
         await context.abort(grpc.StatusCode.PERMISSION_DENIED, "the second attempt")
 
-    for method in ("CreateToken", "CreateWriteKey", "CreatePortalLink"):
+    for method in ("CreateToken", "CreateWriteKey", "CreatePortalLink", "CreateEndpoint"):
         monkeypatch.setattr(FakeAdmin, method, fail_at_first)
     async with serving(2) as (_, client):
         for create in (
             partial(client.admin.create_token, "worker", []),
             partial(client.admin.create_write_key, "events", "acme"),
             partial(client.admin.create_portal_link, "acme"),
+            partial(client.admin.create_endpoint, "events", "acme", "hooks", Subscription()),
         ):
             with pytest.raises(PermissionDenied if repeated else OutcomeUnknown):
                 await create()
-    assert len(calls) == (6 if repeated else 3)
+    assert len(calls) == (8 if repeated else 4)
 
 
 async def test_a_call_that_makes_a_secret_is_repeated_if_it_reached_no_node() -> None:
