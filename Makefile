@@ -160,13 +160,16 @@ erasure-cost: dev  ## erase a user every minute from 260,000 Parquet files, on s
 	@$(PY) -m tests.warehouse.erasure_cost $(ARGS)
 
 ##@ Test real programs under faults
-.PHONY: torture delivery bridge-delivery kafka archive warehouse spark
+.PHONY: torture delivery endpoints bridge-delivery kafka archive warehouse spark
 
 torture: dev  ## cause real faults in real clusters for 20 minutes (ARGS="--minutes 60 --nodes 5 --seed 7 --faults kill,cut")
 	@$(PY) -m tests.torture $(ARGS)
 
 delivery: dev  ## deliver to hundreds of moody HTTP receivers while dispatchers and nodes fail (ARGS="--seed 7 --seconds 120")
 	@$(PY) -m tests.delivery $(ARGS)
+
+endpoints: dev  ## play random changes of endpoints against recording receivers (ARGS="--seeds 500" or "--seed 7")
+	@$(PY) -m tests.endpoints $(ARGS)
 
 bridge-delivery: dev bridge  ## send 100,000 events of 200 tenants through bridges that are killed, to vendors that fail (ARGS="--seed 7 --events 20000")
 	@$(PY) -m tests.bridge.under_faults $(ARGS)

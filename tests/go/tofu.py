@@ -86,8 +86,8 @@ class Tofu:
             )
         )
 
-    def run(self, *words: str, code: int = 0) -> str:
-        """Runs a command, and returns its output."""
+    def run(self, *words: str, code: int | None = 0) -> str:
+        """Runs a command, and returns its output. A `code` of None accepts any exit code."""
         done = subprocess.run(
             [TOFU, *words],
             cwd=self.folder,
@@ -97,10 +97,10 @@ class Tofu:
             stderr=subprocess.STDOUT,
             timeout=RUN_SECONDS,
         )
-        assert done.returncode == code, done.stdout
+        assert code in (done.returncode, None), done.stdout
         return done.stdout
 
-    def _events(self, *words: str, code: int = 0) -> list[dict[str, Any]]:
+    def _events(self, *words: str, code: int | None = 0) -> list[dict[str, Any]]:
         events = [
             json.loads(line)
             for line in self.run(words[0], "-json", *words[1:], code=code).splitlines()
@@ -119,6 +119,11 @@ class Tofu:
     def apply(self, *words: str) -> dict[str, str]:
         """Plans and applies, and returns what was planned."""
         return self._changes("apply", "-auto-approve", *words)
+
+    def try_apply(self) -> bool:
+        """Plans and applies, and returns whether there was no error."""
+        self._events("apply", "-auto-approve", code=None)
+        return all(one["severity"] != "error" for one in self.diagnostics)
 
     def errors(self, *words: str) -> list[dict[str, Any]]:
         """Runs a command that must fail, and returns its errors."""

@@ -15,6 +15,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -36,14 +37,15 @@ class Mutant(NamedTuple):
     column: str
     edits: list[Edit]
 
-    def sources(self):
-        """Returns the changed text of each file, by its path."""
-        texts = {}
-        for path, old, new in self.edits:
-            text = texts.get(path) or (ROOT / path).read_text()
-            assert text.count(old) == 1, f"update the mutant {self.name}, since {path} has changed"
-            texts[path] = text.replace(old, new)
-        return texts
+
+def sources_of(mutant):
+    """Returns the changed text of each file, by its path."""
+    texts = {}
+    for path, old, new in mutant.edits:
+        text = texts.get(path) or (ROOT / path).read_text()
+        assert text.count(old) == 1, f"update the mutant {mutant.name}, since {path} has changed"
+        texts[path] = text.replace(old, new)
+    return texts
 
 
 BROKER, CONTRACT = "broker/spillway/broker", "foundation/spillway/contract"
@@ -249,21 +251,28 @@ MUTANTS = [
 ]
 
 
-def verdict_on(mutant):
-    """Runs a mutant's cell. Returns whether it was killed, and a line that says how."""
+@contextmanager
+def mutated(mutant):
+    """Provides a copy of the source with a mutant's edits, and the environment that runs it."""
     with tempfile.TemporaryDirectory() as folder:
         copy = Path(folder)
         copy.chmod(0o711)  # PostgreSQL runs as another user.
         for source in SOURCES:
             shutil.copytree(ROOT / source, copy / source, ignore=shutil.ignore_patterns("*.so"))
-        for path, text in mutant.sources().items():
+        for path, text in sources_of(mutant).items():
             (copy / path).write_text(text)
-        cell = f"tests/promises/test_table.py::test_cell[{mutant.promise.__name__}-{mutant.column}]"
         python_path = os.pathsep.join(str(copy / source) for source in SOURCES)
+        yield copy, os.environ | {"PYTHONPATH": python_path, "SPILLWAY_NATIVE": "0"}
+
+
+def verdict_on(mutant):
+    """Runs a mutant's cell. Returns whether it was killed, and a line that says how."""
+    with mutated(mutant) as (copy, environment):
+        cell = f"tests/promises/test_table.py::test_cell[{mutant.promise.__name__}-{mutant.column}]"
         done = subprocess.run(
             [sys.executable, "-m", "pytest", cell, "-q", "--tb=short", f"--basetemp={copy}/run"],
             cwd=ROOT,
-            env=os.environ | {"PYTHONPATH": python_path, "SPILLWAY_NATIVE": "0"},
+            env=environment,
             capture_output=True,
             text=True,
         )
@@ -273,13 +282,13 @@ def verdict_on(mutant):
     return False, "SURVIVED" if done.returncode == 0 else f"BROKE OFF:\n{done.stdout}"
 
 
-def main(names):
-    chosen = [mutant for mutant in MUTANTS if not names or mutant.name in names]
+def main(names, mutants=MUTANTS, judge=verdict_on, at_once=AT_ONCE):
+    chosen = [mutant for mutant in mutants if not names or mutant.name in names]
     if unknown := set(names) - {mutant.name for mutant in chosen}:
         raise SystemExit(f"there is no mutant named {', '.join(sorted(unknown))}")
     killed = 0
-    with ThreadPoolExecutor(AT_ONCE) as threads:
-        for mutant, (is_killed, line) in zip(chosen, threads.map(verdict_on, chosen), strict=True):
+    with ThreadPoolExecutor(at_once) as threads:
+        for mutant, (is_killed, line) in zip(chosen, threads.map(judge, chosen), strict=True):
             print(f"{mutant.name}: {line}", flush=True)
             killed += is_killed
     print(f"{killed} of {len(chosen)} mutants were killed")

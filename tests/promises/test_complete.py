@@ -24,7 +24,7 @@ from spillway.v1 import (
 from spillway.web import application
 
 from tests.promises import table
-from tests.promises.mutants import MUTANTS
+from tests.promises.mutants import MUTANTS, sources_of
 
 NO_WAY = {
     "It settles a message that a consumer already has.": [
@@ -103,5 +103,5 @@ def test_the_page_is_up_to_date():
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_mutant_still_fits_the_source_and_the_table(mutant):
     assert (mutant.promise, mutant.column) in table.cells()
-    for path, text in mutant.sources().items():
+    for path, text in sources_of(mutant).items():
         compile(text, path, "exec")

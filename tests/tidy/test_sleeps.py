@@ -21,6 +21,7 @@ MAY_SLEEP = {
     ],
     "paces load, or is a schedule of faults": [
         "delivery/",
+        "endpoints/story.py:Story",
         "hostile/",
         "torture/",
         "integration/stops.py",
