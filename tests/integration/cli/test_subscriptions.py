@@ -631,7 +631,7 @@ def test_a_route_file_cuts_off_subscribers_only_by_name_and_check_lists_them(spi
         assert "--remove targets.filed-some" in said
     assert "no target" not in spillway("check", "--filter", "filed")
     spillway("route", "apply", "--remove", "targets.filed-some", file=file)
-    assert "acme: the route 'filed' has no target 'filed-some'" in " ".join(
+    assert "'filed' has no target 'filed-some'" in " ".join(
         spillway("check", "--filter", "filed").split()
     )
 

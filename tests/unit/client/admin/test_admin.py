@@ -632,9 +632,9 @@ async def test_a_redrive_says_how_far_it_is() -> None:
 @pytest.mark.parametrize(
     ("details", "repeated"),
     [
-        ("the meta group has no quorum; the outcome is unknown", False),
+        ("the meta group has no quorum; the outcome is unknown", False),  # not prose
         ("Socket closed", False),
-        ("the meta group has no leader", True),
+        ("the meta group has no leader", True),  # not prose
     ],
 )
 async def test_a_call_that_makes_a_secret_is_repeated_only_if_it_had_no_effect(

@@ -124,11 +124,17 @@ class SubscriptionChanges:
                 for edit, change in zip(edits, tried, strict=True)
                 if change.differences or edit.given.http.ByteSize()
             ]
+            # A claim costs a write. So it is made only for requests like those of CreateEndpoint,
+            # which compete for a number, and not for imports.
+            creates = any(edit.step == pb.ENDPOINT_STEP_CREATE for edit in written)
+            if creates and len(items) == 1 and not paths:
+                items = [await self._claimed(items[0], request)]
             # Without the traits, nodes could ignore the settings that are stored next.
             await self._store.add_traits(await self._writer.missing_traits(written, []))
             results = await self._writer.write(written, merge, validate_only=False)
             stored = dict(zip((edit.subject for edit in written), results, strict=True))
-            changes = await self._writer.write(items, request, validate_only=False)
+            trials, changes = changes, await self._writer.write(items, request, validate_only=False)
+            changes[0].created |= trials[0].created  # A claim may have created the row.
 
         for in_target, change in zip(target_changes, tried, strict=True):
             on_route, prefix = changes[in_target.position], f"subscriptions.{in_target.target}."
@@ -141,6 +147,27 @@ class SubscriptionChanges:
             for secret in stored.get(in_target.item.subject, change).signing_secrets.values():
                 on_route.signing_secrets[in_target.target] = secret
         return changes
+
+    async def _claimed(self, item: TenantEdit, request: pb.PatchTenantsRequest) -> TenantEdit:
+        """Stores the subscriptions that must not exist, disabled, and returns the change that
+        completes them. Raises AlreadyExists.
+
+        A creation without a URL or credentials stores nothing in the target. If it took the
+        subscription after this change had stored its endpoint, its events would go there.
+        """
+        rest = copy_with(item.given, must_not_exist=False)
+        claim = pb.Tenant(name=rest.name, etag=rest.etag, must_not_exist=item.given.must_not_exist)
+        for target, subscription in rest.subscriptions.items():
+            if subscription.must_not_exist:
+                claim.subscriptions[target].CopyFrom(
+                    pb.Subscription(disabled=True, must_not_exist=True)
+                )
+                subscription.must_not_exist = subscription.keep_disabled = False
+        options = pb.PatchTenantsRequest(existing_only=request.existing_only)
+        edit = item._replace(given=claim)
+        (change,) = await self._writer.write([edit], options, validate_only=False)
+        rest.etag = rest.etag and change.etag
+        return item._replace(given=rest)
 
     async def _with_steps(
         self,

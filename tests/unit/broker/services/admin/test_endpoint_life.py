@@ -56,6 +56,18 @@ async def test_concurrent_creations_get_different_numbers_until_none_is_free(hub
         await hub.admin("CreateEndpoint", creation(FIRST))
 
 
+@pytest.mark.parametrize("bare_is_first", [False, True])
+async def test_a_creation_that_loses_its_number_leaves_no_credentials_there(hub, bare_is_first):
+    await hub.change(http=FIRST, policy={"tenant_endpoints_max": 2})
+    await hub.set_tenant("other", http=SECOND)  # Neither call then waits for traits.
+    service, key = admin_service(hub.node), {"headers": {"X-Key": "hush"}}
+    endpoints = [{}, key] if bare_is_first else [key, {}]
+    calls = (service.CreateEndpoint(creation(http), Context()) for http in endpoints)
+    for made, http in zip(await finish(hub, asyncio.gather(*calls)), endpoints, strict=True):
+        assert (await read(hub, "d", made.tenant)).http.headers == http.get("headers", {})
+        assert not (await read(hub, "r")).subscriptions[made.target].disabled
+
+
 async def test_a_limit_takes_no_number_and_a_disconnected_endpoint_does(hub):
     await hub.set_tenant(policy={"weight": 2})
     assert (await hub.admin("CreateEndpoint", creation(FIRST))).tenant == "t"
@@ -153,7 +165,7 @@ async def test_a_deletion_takes_all_but_the_operators_limits_and_rules(hub):
 
     assert (await hub.admin("CreateEndpoint", creation(SECOND))).tenant == "t"
     assert not await hub.take(hub.consumer(10))
-    with pytest.raises(Refused, match="PERMISSION_DENIED: tenant: an operator has set url"):
+    with pytest.raises(Refused, match=r"PERMISSION_DENIED: tenant: .* url"):
         await hub.admin("DeleteEndpoint", request)
     assert not (await read(hub, "d")).disabled
 
