@@ -131,7 +131,10 @@ type Erasure struct {
 	Archives []*ArchiveRemains `protobuf:"bytes,17,rep,name=archives,proto3" json:"archives,omitempty"`
 	// Whether it is ERASED, and no archive or warehouse has yet to follow. The tables that are LEFT to
 	// an erased tenant do not count. Confirm a deletion request when this is true. Since 0.9.0.
-	Finished      bool `protobuf:"varint,18,opt,name=finished,proto3" json:"finished,omitempty"`
+	Finished bool `protobuf:"varint,18,opt,name=finished,proto3" json:"finished,omitempty"`
+	// Whether it is `suppressed` only because the source was added after the customer had the
+	// suppression. No erasure needs to be on record in this source. Since 0.9.0.
+	Inherited     bool `protobuf:"varint,19,opt,name=inherited,proto3" json:"inherited,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -292,6 +295,13 @@ func (x *Erasure) GetFinished() bool {
 	return false
 }
 
+func (x *Erasure) GetInherited() bool {
+	if x != nil {
+		return x.Inherited
+	}
+	return false
+}
+
 // Request of Erase. Set either `keys` or `whole_tenant`. If `tenant` is a customer with other
 // sources, also set either `by_customer` or `one_source`.
 type EraseRequest struct {
@@ -305,7 +315,8 @@ type EraseRequest struct {
 	// minutes, and afterwards delete the tables that the hub hosts.
 	WholeTenant bool `protobuf:"varint,3,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
 	// Also drops all future messages. Their producers are told that they are stored. If false, an
-	// earlier suppression stays.
+	// earlier suppression stays. Without `one_source`, it also covers the sources that the customer
+	// `tenant` gets later.
 	Suppress bool `protobuf:"varint,4,opt,name=suppress,proto3" json:"suppress,omitempty"`
 	// Dry run: returns the count without changing anything.
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
@@ -313,7 +324,10 @@ type EraseRequest struct {
 	// times that of sources may be up to 4000. Needs feature level 9. Since 0.9.0.
 	ByCustomer bool `protobuf:"varint,6,opt,name=by_customer,json=byCustomer,proto3" json:"by_customer,omitempty"`
 	// Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0.
-	OneSource     bool `protobuf:"varint,7,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
+	OneSource bool `protobuf:"varint,7,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
+	// With `one_source`: the caller makes this call for each of the customer's sources, so a
+	// suppression also covers later sources, as with `by_customer`. Since 0.9.0.
+	EachSource    bool `protobuf:"varint,8,opt,name=each_source,json=eachSource,proto3" json:"each_source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -393,6 +407,13 @@ func (x *EraseRequest) GetByCustomer() bool {
 func (x *EraseRequest) GetOneSource() bool {
 	if x != nil {
 		return x.OneSource
+	}
+	return false
+}
+
+func (x *EraseRequest) GetEachSource() bool {
+	if x != nil {
+		return x.EachSource
 	}
 	return false
 }
@@ -587,7 +608,10 @@ type LiftSuppressionsRequest struct {
 	// times that of sources may be up to 4000. Needs feature level 9. Since 0.9.0.
 	ByCustomer bool `protobuf:"varint,4,opt,name=by_customer,json=byCustomer,proto3" json:"by_customer,omitempty"`
 	// Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0.
-	OneSource     bool `protobuf:"varint,5,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
+	OneSource bool `protobuf:"varint,5,opt,name=one_source,json=oneSource,proto3" json:"one_source,omitempty"`
+	// With `one_source`: the caller makes this call for each of the customer's sources. Without this
+	// or `by_customer`, a suppression that a source inherits cannot be lifted. Since 0.9.0.
+	EachSource    bool `protobuf:"varint,6,opt,name=each_source,json=eachSource,proto3" json:"each_source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -653,6 +677,13 @@ func (x *LiftSuppressionsRequest) GetByCustomer() bool {
 func (x *LiftSuppressionsRequest) GetOneSource() bool {
 	if x != nil {
 		return x.OneSource
+	}
+	return false
+}
+
+func (x *LiftSuppressionsRequest) GetEachSource() bool {
+	if x != nil {
+		return x.EachSource
 	}
 	return false
 }
@@ -906,7 +937,7 @@ var File_spillway_v1_erasure_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\n" +
-	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a\"spillway/v1/warehouse_tables.proto\"\xb1\x05\n" +
+	"\x19spillway/v1/erasure.proto\x12\vspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a\"spillway/v1/warehouse_tables.proto\"\xcf\x05\n" +
 	"\aErasure\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12/\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x19.spillway.v1.ErasureStateR\x05state\x12\x1e\n" +
@@ -934,7 +965,8 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\x06number\x18\x0f \x01(\x04R\x06number\x12\x16\n" +
 	"\x06tenant\x18\x10 \x01(\tR\x06tenant\x127\n" +
 	"\barchives\x18\x11 \x03(\v2\x1b.spillway.v1.ArchiveRemainsR\barchives\x12\x1a\n" +
-	"\bfinished\x18\x12 \x01(\bR\bfinished\"\xde\x01\n" +
+	"\bfinished\x18\x12 \x01(\bR\bfinished\x12\x1c\n" +
+	"\tinherited\x18\x13 \x01(\bR\tinherited\"\xff\x01\n" +
 	"\fEraseRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +
@@ -944,7 +976,9 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\vby_customer\x18\x06 \x01(\bR\n" +
 	"byCustomer\x12\x1d\n" +
 	"\n" +
-	"one_source\x18\a \x01(\bR\toneSource\"A\n" +
+	"one_source\x18\a \x01(\bR\toneSource\x12\x1f\n" +
+	"\veach_source\x18\b \x01(\bR\n" +
+	"eachSource\"A\n" +
 	"\rEraseResponse\x120\n" +
 	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"\xa3\x01\n" +
 	"\x12GetErasuresRequest\x12\x16\n" +
@@ -956,7 +990,7 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\n" +
 	"one_source\x18\x05 \x01(\bR\toneSource\"G\n" +
 	"\x13GetErasuresResponse\x120\n" +
-	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"\xa8\x01\n" +
+	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"\xc9\x01\n" +
 	"\x17LiftSuppressionsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04keys\x18\x02 \x03(\tR\x04keys\x12!\n" +
@@ -964,7 +998,9 @@ const file_spillway_v1_erasure_proto_rawDesc = "" +
 	"\vby_customer\x18\x04 \x01(\bR\n" +
 	"byCustomer\x12\x1d\n" +
 	"\n" +
-	"one_source\x18\x05 \x01(\bR\toneSource\"L\n" +
+	"one_source\x18\x05 \x01(\bR\toneSource\x12\x1f\n" +
+	"\veach_source\x18\x06 \x01(\bR\n" +
+	"eachSource\"L\n" +
 	"\x18LiftSuppressionsResponse\x120\n" +
 	"\berasures\x18\x01 \x03(\v2\x14.spillway.v1.ErasureR\berasures\"-\n" +
 	"\x13ListErasuresRequest\x12\x16\n" +

@@ -38,6 +38,7 @@ from spillway.broker.services.admin.service import AdminService
 from spillway.broker.services.admin.signing_secrets import SigningSecrets
 from spillway.broker.services.admin.source_limits import SourceLimits
 from spillway.broker.services.admin.source_lists import SourceLists
+from spillway.broker.services.admin.source_suppressions import SourceSuppressions
 from spillway.broker.services.admin.sources import SourceHandlers
 from spillway.broker.services.admin.stuck_queues import StuckQueueHandlers
 from spillway.broker.services.admin.subscription_changes import SubscriptionChanges
@@ -233,6 +234,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     missed = MissedTargets(node.context, node.meta, node.settings, warehouses)
     search = MessageIdSearch(node.context, meta_leader, shards, explain, missed)
     source_lists = SourceLists(meta_leader, shards, store)
+    suppressions = SourceSuppressions(node.context, node.erasure_steps)
     erasures = ErasureHandlers(
         node.context,
         meta_leader,
@@ -241,6 +243,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         node.erasure_feed,
         tables,
         source_lists,
+        suppressions,
     )
     overview = TenantOverview(node.meta, shards, explain, breakers, hidden_users, now_ms)
     source_limits = SourceLimits(
@@ -273,7 +276,9 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TenantDeletion(meta_leader, shards, store, tenants, trials, messages.PurgeMessages),
         erasures,
         ArchiveHandlers(node.context, meta_leader),
-        SourceHandlers(meta_leader, source_lists, source_limits, erasures.revoke_access),
+        SourceHandlers(
+            meta_leader, source_lists, source_limits, suppressions, erasures.revoke_access
+        ),
         stats,
         destination_list,
         explain,

@@ -540,6 +540,8 @@ class Erasure:
     archives: tuple[ArchiveRemains, ...] = ()  # Likewise, the archives that are not scrubbed yet.
     # True once it is ERASED, and no archive or warehouse has yet to follow.
     finished: bool = False
+    # True if it is `suppressed` only because the customer had the suppression before this source.
+    inherited: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ from spillway.v1 import archives_pb2 as spillway_dot_v1_dot_archives__pb2
 from spillway.v1 import warehouse_tables_pb2 as spillway_dot_v1_dot_warehouse__tables__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19spillway/v1/erasure.proto\x12\x0bspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a\"spillway/v1/warehouse_tables.proto\"\xf0\x03\n\x07\x45rasure\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.spillway.v1.ErasureState\x12\x12\n\nsuppressed\x18\x03 \x01(\x08\x12\x30\n\x0crequest_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nerase_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08messages\x18\x06 \x01(\x04\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\x07 \x01(\x04\x12\x15\n\rkept_messages\x18\x08 \x01(\x04\x12\x10\n\x08\x61ttempts\x18\t \x01(\x04\x12\x10\n\x08settings\x18\n \x01(\x04\x12\x13\n\x0blinked_keys\x18\x0b \x03(\t\x12\x18\n\x10more_linked_keys\x18\x0c \x01(\x08\x12\x12\n\nidentified\x18\r \x01(\x08\x12\x31\n\nwarehouses\x18\x0e \x03(\x0b\x32\x1d.spillway.v1.WarehouseRemains\x12\x0e\n\x06number\x18\x0f \x01(\x04\x12\x0e\n\x06tenant\x18\x10 \x01(\t\x12-\n\x08\x61rchives\x18\x11 \x03(\x0b\x32\x1b.spillway.v1.ArchiveRemains\x12\x10\n\x08\x66inished\x18\x12 \x01(\x08\"\x94\x01\n\x0c\x45raseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x14\n\x0cwhole_tenant\x18\x03 \x01(\x08\x12\x10\n\x08suppress\x18\x04 \x01(\x08\x12\x15\n\rvalidate_only\x18\x05 \x01(\x08\x12\x13\n\x0b\x62y_customer\x18\x06 \x01(\x08\x12\x12\n\none_source\x18\x07 \x01(\x08\"7\n\rEraseResponse\x12&\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Erasure\"q\n\x12GetErasuresRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x14\n\x0cwhole_tenant\x18\x03 \x01(\x08\x12\x13\n\x0b\x62y_customer\x18\x04 \x01(\x08\x12\x12\n\none_source\x18\x05 \x01(\x08\"=\n\x13GetErasuresResponse\x12&\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Erasure\"v\n\x17LiftSuppressionsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x14\n\x0cwhole_tenant\x18\x03 \x01(\x08\x12\x13\n\x0b\x62y_customer\x18\x04 \x01(\x08\x12\x12\n\none_source\x18\x05 \x01(\x08\"B\n\x18LiftSuppressionsResponse\x12&\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Erasure\"%\n\x13ListErasuresRequest\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\"b\n\x14ListErasuresResponse\x12,\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x1a.spillway.v1.ListedErasure\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x0c\n\x04more\x18\x03 \x01(\x08\"\xa1\x01\n\rListedErasure\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x30\n\x0crequest_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nerase_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06number\x18\x05 \x01(\x04*b\n\x0c\x45rasureState\x12\x1d\n\x19\x45RASURE_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15\x45RASURE_STATE_ERASING\x10\x01\x12\x18\n\x14\x45RASURE_STATE_ERASED\x10\x02\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19spillway/v1/erasure.proto\x12\x0bspillway.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aspillway/v1/archives.proto\x1a\"spillway/v1/warehouse_tables.proto\"\x83\x04\n\x07\x45rasure\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05state\x18\x02 \x01(\x0e\x32\x19.spillway.v1.ErasureState\x12\x12\n\nsuppressed\x18\x03 \x01(\x08\x12\x30\n\x0crequest_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nerase_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x10\n\x08messages\x18\x06 \x01(\x04\x12\x14\n\x0c\x64\x65\x61\x64_letters\x18\x07 \x01(\x04\x12\x15\n\rkept_messages\x18\x08 \x01(\x04\x12\x10\n\x08\x61ttempts\x18\t \x01(\x04\x12\x10\n\x08settings\x18\n \x01(\x04\x12\x13\n\x0blinked_keys\x18\x0b \x03(\t\x12\x18\n\x10more_linked_keys\x18\x0c \x01(\x08\x12\x12\n\nidentified\x18\r \x01(\x08\x12\x31\n\nwarehouses\x18\x0e \x03(\x0b\x32\x1d.spillway.v1.WarehouseRemains\x12\x0e\n\x06number\x18\x0f \x01(\x04\x12\x0e\n\x06tenant\x18\x10 \x01(\t\x12-\n\x08\x61rchives\x18\x11 \x03(\x0b\x32\x1b.spillway.v1.ArchiveRemains\x12\x10\n\x08\x66inished\x18\x12 \x01(\x08\x12\x11\n\tinherited\x18\x13 \x01(\x08\"\xa9\x01\n\x0c\x45raseRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x14\n\x0cwhole_tenant\x18\x03 \x01(\x08\x12\x10\n\x08suppress\x18\x04 \x01(\x08\x12\x15\n\rvalidate_only\x18\x05 \x01(\x08\x12\x13\n\x0b\x62y_customer\x18\x06 \x01(\x08\x12\x12\n\none_source\x18\x07 \x01(\x08\x12\x13\n\x0b\x65\x61\x63h_source\x18\x08 \x01(\x08\"7\n\rEraseResponse\x12&\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Erasure\"q\n\x12GetErasuresRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x14\n\x0cwhole_tenant\x18\x03 \x01(\x08\x12\x13\n\x0b\x62y_customer\x18\x04 \x01(\x08\x12\x12\n\none_source\x18\x05 \x01(\x08\"=\n\x13GetErasuresResponse\x12&\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Erasure\"\x8b\x01\n\x17LiftSuppressionsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\t\x12\x14\n\x0cwhole_tenant\x18\x03 \x01(\x08\x12\x13\n\x0b\x62y_customer\x18\x04 \x01(\x08\x12\x12\n\none_source\x18\x05 \x01(\x08\x12\x13\n\x0b\x65\x61\x63h_source\x18\x06 \x01(\x08\"B\n\x18LiftSuppressionsResponse\x12&\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x14.spillway.v1.Erasure\"%\n\x13ListErasuresRequest\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\t\"b\n\x14ListErasuresResponse\x12,\n\x08\x65rasures\x18\x01 \x03(\x0b\x32\x1a.spillway.v1.ListedErasure\x12\x0e\n\x06\x63ursor\x18\x02 \x01(\t\x12\x0c\n\x04more\x18\x03 \x01(\x08\"\xa1\x01\n\rListedErasure\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x30\n\x0crequest_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12.\n\nerase_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x0e\n\x06number\x18\x05 \x01(\x04*b\n\x0c\x45rasureState\x12\x1d\n\x19\x45RASURE_STATE_UNSPECIFIED\x10\x00\x12\x19\n\x15\x45RASURE_STATE_ERASING\x10\x01\x12\x18\n\x14\x45RASURE_STATE_ERASED\x10\x02\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,26 +35,26 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'spillway.v1.erasure_pb2', _
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026spillway/v1;spillwayv1'
-  _globals['_ERASURESTATE']._serialized_start=1515
-  _globals['_ERASURESTATE']._serialized_end=1613
+  _globals['_ERASURESTATE']._serialized_start=1577
+  _globals['_ERASURESTATE']._serialized_end=1675
   _globals['_ERASURE']._serialized_start=140
-  _globals['_ERASURE']._serialized_end=636
-  _globals['_ERASEREQUEST']._serialized_start=639
-  _globals['_ERASEREQUEST']._serialized_end=787
-  _globals['_ERASERESPONSE']._serialized_start=789
-  _globals['_ERASERESPONSE']._serialized_end=844
-  _globals['_GETERASURESREQUEST']._serialized_start=846
-  _globals['_GETERASURESREQUEST']._serialized_end=959
-  _globals['_GETERASURESRESPONSE']._serialized_start=961
-  _globals['_GETERASURESRESPONSE']._serialized_end=1022
-  _globals['_LIFTSUPPRESSIONSREQUEST']._serialized_start=1024
-  _globals['_LIFTSUPPRESSIONSREQUEST']._serialized_end=1142
-  _globals['_LIFTSUPPRESSIONSRESPONSE']._serialized_start=1144
-  _globals['_LIFTSUPPRESSIONSRESPONSE']._serialized_end=1210
-  _globals['_LISTERASURESREQUEST']._serialized_start=1212
-  _globals['_LISTERASURESREQUEST']._serialized_end=1249
-  _globals['_LISTERASURESRESPONSE']._serialized_start=1251
-  _globals['_LISTERASURESRESPONSE']._serialized_end=1349
-  _globals['_LISTEDERASURE']._serialized_start=1352
-  _globals['_LISTEDERASURE']._serialized_end=1513
+  _globals['_ERASURE']._serialized_end=655
+  _globals['_ERASEREQUEST']._serialized_start=658
+  _globals['_ERASEREQUEST']._serialized_end=827
+  _globals['_ERASERESPONSE']._serialized_start=829
+  _globals['_ERASERESPONSE']._serialized_end=884
+  _globals['_GETERASURESREQUEST']._serialized_start=886
+  _globals['_GETERASURESREQUEST']._serialized_end=999
+  _globals['_GETERASURESRESPONSE']._serialized_start=1001
+  _globals['_GETERASURESRESPONSE']._serialized_end=1062
+  _globals['_LIFTSUPPRESSIONSREQUEST']._serialized_start=1065
+  _globals['_LIFTSUPPRESSIONSREQUEST']._serialized_end=1204
+  _globals['_LIFTSUPPRESSIONSRESPONSE']._serialized_start=1206
+  _globals['_LIFTSUPPRESSIONSRESPONSE']._serialized_end=1272
+  _globals['_LISTERASURESREQUEST']._serialized_start=1274
+  _globals['_LISTERASURESREQUEST']._serialized_end=1311
+  _globals['_LISTERASURESRESPONSE']._serialized_start=1313
+  _globals['_LISTERASURESRESPONSE']._serialized_end=1411
+  _globals['_LISTEDERASURE']._serialized_start=1414
+  _globals['_LISTEDERASURE']._serialized_end=1575
 # @@protoc_insertion_point(module_scope)

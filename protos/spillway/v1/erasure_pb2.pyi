@@ -88,6 +88,7 @@ class Erasure(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     ARCHIVES_FIELD_NUMBER: _builtins.int
     FINISHED_FIELD_NUMBER: _builtins.int
+    INHERITED_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The user's key, as in the request; empty for the whole tenant."""
     state: Global___ErasureState.ValueType
@@ -123,6 +124,10 @@ class Erasure(_message.Message):
     finished: _builtins.bool
     """Whether it is ERASED, and no archive or warehouse has yet to follow. The tables that are LEFT to
     an erased tenant do not count. Confirm a deletion request when this is true. Since 0.9.0.
+    """
+    inherited: _builtins.bool
+    """Whether it is `suppressed` only because the source was added after the customer had the
+    suppression. No erasure needs to be on record in this source. Since 0.9.0.
     """
     @_builtins.property
     def request_time(self) -> _timestamp_pb2.Timestamp:
@@ -173,10 +178,11 @@ class Erasure(_message.Message):
         tenant: _builtins.str = ...,
         archives: _abc.Iterable[_archives_pb2.ArchiveRemains] | None = ...,
         finished: _builtins.bool = ...,
+        inherited: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["erase_time", b"erase_time", "request_time", b"request_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archives", b"archives", "attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "finished", b"finished", "identified", b"identified", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "number", b"number", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed", "tenant", b"tenant", "warehouses", b"warehouses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archives", b"archives", "attempts", b"attempts", "dead_letters", b"dead_letters", "erase_time", b"erase_time", "finished", b"finished", "identified", b"identified", "inherited", b"inherited", "kept_messages", b"kept_messages", "key", b"key", "linked_keys", b"linked_keys", "messages", b"messages", "more_linked_keys", b"more_linked_keys", "number", b"number", "request_time", b"request_time", "settings", b"settings", "state", b"state", "suppressed", b"suppressed", "tenant", b"tenant", "warehouses", b"warehouses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -197,6 +203,7 @@ class EraseRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     BY_CUSTOMER_FIELD_NUMBER: _builtins.int
     ONE_SOURCE_FIELD_NUMBER: _builtins.int
+    EACH_SOURCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
     whole_tenant: _builtins.bool
@@ -206,7 +213,8 @@ class EraseRequest(_message.Message):
     """
     suppress: _builtins.bool
     """Also drops all future messages. Their producers are told that they are stored. If false, an
-    earlier suppression stays.
+    earlier suppression stays. Without `one_source`, it also covers the sources that the customer
+    `tenant` gets later.
     """
     validate_only: _builtins.bool
     """Dry run: returns the count without changing anything."""
@@ -216,6 +224,10 @@ class EraseRequest(_message.Message):
     """
     one_source: _builtins.bool
     """Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0."""
+    each_source: _builtins.bool
+    """With `one_source`: the caller makes this call for each of the customer's sources, so a
+    suppression also covers later sources, as with `by_customer`. Since 0.9.0.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of up to 1000 users."""
@@ -230,10 +242,11 @@ class EraseRequest(_message.Message):
         validate_only: _builtins.bool = ...,
         by_customer: _builtins.bool = ...,
         one_source: _builtins.bool = ...,
+        each_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "keys", b"keys", "one_source", b"one_source", "suppress", b"suppress", "tenant", b"tenant", "validate_only", b"validate_only", "whole_tenant", b"whole_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "each_source", b"each_source", "keys", b"keys", "one_source", b"one_source", "suppress", b"suppress", "tenant", b"tenant", "validate_only", b"validate_only", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -344,6 +357,7 @@ class LiftSuppressionsRequest(_message.Message):
     WHOLE_TENANT_FIELD_NUMBER: _builtins.int
     BY_CUSTOMER_FIELD_NUMBER: _builtins.int
     ONE_SOURCE_FIELD_NUMBER: _builtins.int
+    EACH_SOURCE_FIELD_NUMBER: _builtins.int
     tenant: _builtins.str
     """The tenant's name."""
     whole_tenant: _builtins.bool
@@ -354,6 +368,10 @@ class LiftSuppressionsRequest(_message.Message):
     """
     one_source: _builtins.bool
     """Covers only `tenant`, even if it is a customer with other sources. Since 0.9.0."""
+    each_source: _builtins.bool
+    """With `one_source`: the caller makes this call for each of the customer's sources. Without this
+    or `by_customer`, a suppression that a source inherits cannot be lifted. Since 0.9.0.
+    """
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys of up to 1000 users."""
@@ -366,10 +384,11 @@ class LiftSuppressionsRequest(_message.Message):
         whole_tenant: _builtins.bool = ...,
         by_customer: _builtins.bool = ...,
         one_source: _builtins.bool = ...,
+        each_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "keys", b"keys", "one_source", b"one_source", "tenant", b"tenant", "whole_tenant", b"whole_tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by_customer", b"by_customer", "each_source", b"each_source", "keys", b"keys", "one_source", b"one_source", "tenant", b"tenant", "whole_tenant", b"whole_tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

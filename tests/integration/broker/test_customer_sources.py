@@ -195,6 +195,21 @@ def test_usage_limits_pauses_and_erasures_cover_all_sources_only_if_asked(hub):
     assert events_of("shop", "--customer") == {"shop": 6}
 
 
+def test_a_source_that_a_customer_adds_inherits_its_suppressions(hub):
+    def suppressed(key):
+        found = json.loads(hub.run("erasure", "quiet", f"--key={key}", "-o", "json"))
+        return [one["tenant"] for one in found if one["suppressed"]]
+
+    hub.run("erase", "quiet", "--key=ada", "--suppress", "--customer", "--yes")
+    hub.run("erase", "quiet", "--key=bob", "--suppress", "--one-source", "--yes")
+    assert add(hub, link_for(hub, "quiet", "--sources"), "quiet", "dev") == {"added": ["dev"]}
+    send(hub, "quiet~dev", "ada", "bob")
+    assert len(hub.call("ListQueues", destination="internal", tenant="quiet~dev")["queues"]) == 1
+    assert (suppressed("ada"), suppressed("bob")) == (["quiet", "quiet~dev"], ["quiet"])
+    hub.run("unsuppress", "quiet", "--key=ada", "--customer")
+    assert suppressed("ada") == []
+
+
 def test_a_customer_cannot_take_over_a_tenant_that_is_named_like_a_source(hub):
     send(hub, "greedy~other", "ada")
     link = link_for(hub, "greedy", "--sources")

@@ -20,13 +20,17 @@ them. Users' erasures that still wait take its number.
 
 Only the record of a running erasure has the user's key. All other rows have a digest of it.
 
+A source that a customer gets later cannot have marks of its own for the users who are suppressed
+already, because their keys are gone. It gets the mark INHERITS instead, and the suppressions of the
+customer's first source then apply to it, too, except for those that are ONE_SOURCE.
+
 To file an erasure is to create its `ErasureRecord`, and to lift a suppression is to end it. A row
 lapses when it expires and is deleted.
 """
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from spillway.broker.core.bounds import Number, Time
@@ -35,6 +39,12 @@ from spillway.contract.hashing import DIGEST_BYTES
 
 # Stands in place of a user's key, or of its digest, when the whole tenant is erased.
 WHOLE = b""
+# Stands in place of a digest in the mark of a source that inherits its customer's suppressions. No
+# user's digest is this short. Only `Block` puts it, and only the erasure of the source removes it.
+INHERITS = b"\1"
+# A suppression that no other source inherits. It needs feature level 9.
+ONE_SOURCE: Final = 2
+Suppression = bool | Literal[2]
 # A record of a blocked user stays in its entry, because it must still use up its producer's number.
 # The name of its queue is replaced by this byte and the destination. From `entry.VERSION_OF_DROPS`
 # on, it is this byte and the tenant's subject.
@@ -67,7 +77,7 @@ class ErasureRecord(_Array):
     key: bytes  # the user's key, which is stored only while `erasing` is true
     erasing: bool
     lifting: bool  # some shards may still suppress, though `suppress` is false
-    suppress: bool
+    suppress: Suppression
     filed_ms: Time
     # Once it is not `erasing`: when the last lease that it has ended would have run out.
     erased_ms: Time
@@ -81,14 +91,14 @@ class Mark(_Array):
     until_ms: Time  # when the row lapses; 0: never
     number: Number
     erasing: bool
-    suppress: bool
+    suppress: Suppression
     ended_ms: Time  # no delivery of what was removed here begins later
     counts: Counts  # what was removed in this shard
 
     @property
     def blocks(self) -> bool:
         """Whether new messages are dropped."""
-        return self.erasing or self.suppress
+        return self.erasing or bool(self.suppress)
 
 
 class TenantMarks(_Array):
@@ -118,7 +128,7 @@ class Order(_Array):
 
     digest: Digest
     number: Number
-    suppress: bool
+    suppress: Suppression
 
 
 class File(_Array, tag=1):
@@ -126,7 +136,7 @@ class File(_Array, tag=1):
 
     tenant: bytes
     keys: list[bytes]
-    suppress: bool  # false leaves a suppression as it is
+    suppress: Suppression  # a wider suppression stays as it is
 
 
 class Lift(_Array, tag=2):

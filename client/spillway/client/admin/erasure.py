@@ -39,6 +39,7 @@ class _Sources(NamedTuple):
 
     tenants: list[str]
     are_chosen: bool = True  # otherwise the node looks for other sources of the customer
+    are_all: bool = False  # they stand for the whole customer
 
 
 class ErasureCalls(CustomerSourceCalls):
@@ -69,11 +70,16 @@ class ErasureCalls(CustomerSourceCalls):
         `wait`, returns when all are ERASED; if that takes longer than `timeout`, raises
         Unavailable, and the cluster goes on erasing. Archives and warehouses follow later; see
         `wait_until_finished`. If the tenant is a customer with other sources, set `by_customer` to
-        erase the users in all of them, or `one_source` to erase them only in this tenant.
+        erase the users in all of them, or `one_source` to erase them only in this tenant. Without
+        `one_source`, a suppression also covers the sources that the customer gets later.
         """
         listed = _checked_keys(keys)
         sources = await self._sources_of(tenant, by_customer, one_source)
-        return await self._erase(sources, listed, suppress, dry_run, wait, timeout)
+        found = await self._erase(sources, listed, suppress, dry_run, wait, timeout)
+        # A source that was added before the suppression was recorded does not inherit it.
+        if by_customer and suppress and (later := await self._added_since(tenant, sources)).tenants:
+            found += await self._erase(later, listed, suppress, dry_run, wait, timeout)
+        return found
 
     async def erase_tenant(
         self,
@@ -103,11 +109,11 @@ class ErasureCalls(CustomerSourceCalls):
     ) -> list[Erasure]:
         """Does what `erase_tenant` does for each of a customer's sources, including removed ones.
         If it fails, call it again."""
-        tenants = await self._tenants_of(customer, by_customer=True)
-        found = await self._erase(_Sources(tenants), None, suppress, dry_run, wait, timeout)
+        sources = await self._sources_of(customer, by_customer=True, one_source=False)
+        found = await self._erase(sources, None, suppress, dry_run, wait, timeout)
         # Until the erasure revoked its portal links, the customer could still add sources.
-        if later := sorted({*await self._tenants_of(customer, by_customer=True)} - {*tenants}):
-            found += await self._erase(_Sources(later), None, suppress, dry_run, wait, timeout)
+        if (later := await self._added_since(customer, sources)).tenants:
+            found += await self._erase(later, None, suppress, dry_run, wait, timeout)
         return found
 
     async def erasures(
@@ -244,7 +250,11 @@ class ErasureCalls(CustomerSourceCalls):
         if by_customer and one_source:
             raise InvalidArgument("one_source", "cannot be combined with by_customer")
         tenants = await self._tenants_of(tenant, by_customer=by_customer)
-        return _Sources(tenants, by_customer or one_source)
+        return _Sources(tenants, by_customer or one_source, by_customer)
+
+    async def _added_since(self, customer: str, sources: _Sources) -> _Sources:
+        tenants = await self._tenants_of(customer, by_customer=True)
+        return sources._replace(tenants=sorted({*tenants} - {*sources.tenants}))
 
     async def _wait(
         self,
@@ -319,6 +329,8 @@ class ErasureCalls(CustomerSourceCalls):
     ) -> list[Erasure]:
         """Calls the RPC `method` for some users of each tenant, in as many requests as their keys
         need. Without `keys`, calls it once for each whole tenant."""
+        if sources.are_all and method != "GetErasures":
+            fields["each_source"] = True
         calls = (
             [[]]
             if keys is None

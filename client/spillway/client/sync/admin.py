@@ -686,7 +686,8 @@ class Admin:
         `wait`, returns when all are ERASED; if that takes longer than `timeout`, raises
         Unavailable, and the cluster goes on erasing. Archives and warehouses follow later; see
         `wait_until_finished`. If the tenant is a customer with other sources, set `by_customer` to
-        erase the users in all of them, or `one_source` to erase them only in this tenant."""
+        erase the users in all of them, or `one_source` to erase them only in this tenant. Without
+        `one_source`, a suppression also covers the sources that the customer gets later."""
         return self._loop.run(
             self._admin.erase_users(
                 tenant,

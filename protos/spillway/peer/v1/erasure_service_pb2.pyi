@@ -47,6 +47,10 @@ class _StepEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Step.ValueType],
     """Asks loaders for a last sync of a tenant's warehouses. It is repeated until its `wait_ms` is 0.
     From feature level 8 on.
     """
+    STEP_FIND_SUPPRESSIONS: _Step.ValueType  # 9
+    """For a tenant's home shard: finds out whether the tenant may have suppressions. From feature
+    level 9 on.
+    """
 
 class Step(_Step, metaclass=_StepEnumTypeWrapper):
     """Names a step."""
@@ -72,6 +76,10 @@ refresh its cache in STEP_UNBLOCK. Nodes before 0.7.0 ignore it, and remove them
 STEP_LAST_SYNCS: Step.ValueType  # 8
 """Asks loaders for a last sync of a tenant's warehouses. It is repeated until its `wait_ms` is 0.
 From feature level 8 on.
+"""
+STEP_FIND_SUPPRESSIONS: Step.ValueType  # 9
+"""For a tenant's home shard: finds out whether the tenant may have suppressions. From feature
+level 9 on.
 """
 Global___Step: _TypeAlias = Step  # noqa: Y015
 
@@ -129,6 +137,7 @@ class StepOrder(_message.Message):
     SUPPRESS_FIELD_NUMBER: _builtins.int
     HAS_ERASED_USERS_FIELD_NUMBER: _builtins.int
     HAS_RUNNING_USERS_FIELD_NUMBER: _builtins.int
+    ONE_SOURCE_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The user's key, for STEP_REMOVE and STEP_COUNT."""
     digest: _builtins.bytes
@@ -141,6 +150,8 @@ class StepOrder(_message.Message):
     """For STEP_LAST_SYNCS: whether a finished erasure of one of the tenant's users is on record."""
     has_running_users: _builtins.bool
     """For STEP_LAST_SYNCS: whether one is running."""
+    one_source: _builtins.bool
+    """With `suppress`: no other source of the customer inherits it. From feature level 9 on."""
     def __init__(
         self,
         *,
@@ -150,10 +161,11 @@ class StepOrder(_message.Message):
         suppress: _builtins.bool = ...,
         has_erased_users: _builtins.bool = ...,
         has_running_users: _builtins.bool = ...,
+        one_source: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "has_erased_users", b"has_erased_users", "has_running_users", b"has_running_users", "key", b"key", "number", b"number", "suppress", b"suppress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "has_erased_users", b"has_erased_users", "has_running_users", b"has_running_users", "key", b"key", "number", b"number", "one_source", b"one_source", "suppress", b"suppress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -194,12 +206,15 @@ class StepResult(_message.Message):
     LINKED_KEYS_FIELD_NUMBER: _builtins.int
     IDENTIFIED_FIELD_NUMBER: _builtins.int
     ENDED_UNIX_MS_FIELD_NUMBER: _builtins.int
+    MAY_SUPPRESS_FIELD_NUMBER: _builtins.int
     wait_ms: _builtins.int
     """For how long leases that it has ended would still last."""
     identified: _builtins.bool
     """For STEP_COUNT, as in spillway.v1.Erasure."""
     ended_unix_ms: _builtins.int
     """For STEP_UNBLOCK, the latest time in the marks. No shard has dated an erased message later."""
+    may_suppress: _builtins.bool
+    """For STEP_FIND_SUPPRESSIONS. It may also be true for a while after other erasures."""
     @_builtins.property
     def counts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In the order of `Counts`."""
@@ -216,10 +231,11 @@ class StepResult(_message.Message):
         linked_keys: _abc.Iterable[_builtins.str] | None = ...,
         identified: _builtins.bool = ...,
         ended_unix_ms: _builtins.int = ...,
+        may_suppress: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "ended_unix_ms", b"ended_unix_ms", "identified", b"identified", "linked_keys", b"linked_keys", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counts", b"counts", "ended_unix_ms", b"ended_unix_ms", "identified", b"identified", "linked_keys", b"linked_keys", "may_suppress", b"may_suppress", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -169,6 +169,7 @@ def test_the_numbers_in_entries_keep_their_meanings():
     assert [getattr(entry, f"VERSION_OF_{name}") for name in versions.split()] == [3, 4, 5, 6, 7]
     assert [entry.label_of_record(*at) for at in ((0, 0), (1, 3))] == [-1, -1_048_580]
     assert (erasure.DROPPED, erasure.WHOLE) == (b"\3", b"")
+    assert (erasure.INHERITS, erasure.ONE_SOURCE) == (b"\1", 2)
 
 
 @pytest.mark.parametrize("version", range(1, 8))

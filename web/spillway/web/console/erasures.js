@@ -45,7 +45,7 @@ function stateOf(erasure) {
 function UserErasure({ erasure, names }) {
   const where = names ? ` in ${name(erasure.tenant)}` : "";
   return html`
-    <p>An erasure of this user${where} was requested at ${time(erasure.request_time)}. ${stateOf(erasure)}</p>
+    ${isOnRecord(erasure) && html`<p>An erasure of this user${where} was requested at ${time(erasure.request_time)}. ${stateOf(erasure)}</p>`}
     ${erasure.suppressed && html`<p class="notice warn">The user is suppressed${where}: new events are accepted and dropped, until an operator runs <code>spillway unsuppress</code>.</p>`}`;
 }
 
@@ -63,7 +63,7 @@ export function ErasuresOfUser({ user, tenant, oneSource }) {
   // An id that is no valid ordering key cannot have been erased under that name.
   if (!called.data && (!called.error || called.error.code === "INVALID_ARGUMENT")) return null;
   return loaded(called, ({ erasures }) => {
-    const found = erasures.filter(isOnRecord);
+    const found = erasures.filter((one) => isOnRecord(one) || one.suppressed);
     return (
       found.length > 0 &&
       html`

@@ -18,6 +18,7 @@ from typing import TypeVar
 
 from spillway.broker.core import erasure, rows
 from spillway.broker.core.erasure import (
+    INHERITS,
     WHOLE,
     DeletedDestination,
     ErasureRecord,
@@ -36,6 +37,7 @@ from spillway.broker.core.shard.stored_part import (
 from spillway.broker.core.view import Checkpoint, View, checksum
 from spillway.contract.hashing import digest_of
 from spillway.contract.limits import DEDUP_MS_MAX
+from spillway.contract.sources import SEPARATOR
 
 # How long a mark outlasts its erasure, to catch late steps, attempts and replays.
 MARK_MS = 3_600_000
@@ -45,6 +47,17 @@ RECORD_MS = 30 * 86_400_000
 LAPSED_MAX = 64
 # Separates the tenant from the digest in the key of a record or mark.
 _TENANT_END = b"\0"
+_CUSTOMER_END = SEPARATOR.encode()
+# Stands for an inherited suppression. Nothing was erased in the source, so it has no times.
+_INHERITED = Mark(
+    version=1,
+    until_ms=0,
+    number=0,
+    erasing=False,
+    suppress=True,
+    ended_ms=0,
+    counts=erasure.no_counts(),
+)
 
 Row = TypeVar("Row", ErasureRecord, Mark, DeletedDestination)
 _KINDS: dict[bytes, type[ErasureRecord | Mark | DeletedDestination]] = {
@@ -107,7 +120,8 @@ class Erasures(StoredPart):
         return self._get(Mark, _key(rows.MARK, tenant, digest))
 
     def marks_on(self, tenant: bytes, key: bytes) -> list[Mark]:
-        """Returns the marks that cover a user: its own, and its tenant's.
+        """Returns the marks that cover a user: its own, its tenant's, and one that stands for an
+        inherited suppression.
 
         The leader's `PendingErasures` keeps records and attempts out of the log by these. Applying
         an entry does not check them again.
@@ -119,7 +133,23 @@ class Erasures(StoredPart):
             self.mark(tenant, WHOLE) if marked.whole else None,
             self.mark(tenant, digest_of(tenant, key)) if marked.users and key else None,
         ]
+        if self.inherits(tenant, WHOLE) or (key and self.inherits(tenant, key)):
+            found.append(_INHERITED)
         return [mark for mark in found if mark is not None]
+
+    def inherits(self, tenant: bytes, key: bytes) -> bool:
+        """Returns whether a source inherits a user's suppression, or with WHOLE that of the whole
+        customer."""
+        if tenant not in self.marked:
+            return False
+        customer, _, source = tenant.partition(_CUSTOMER_END)
+        marked = self.marked.get(customer)
+        if not source or marked is None or not (marked.users if key else marked.whole):
+            return False
+        mark = self.mark(customer, digest_of(customer, key))
+        return (
+            mark is not None and mark.suppress is True and self.mark(tenant, INHERITS) is not None
+        )
 
     def erasing(self, tenant: bytes, order: Order) -> Mark | None:
         """Returns the mark of an erasure while that is between its first and last step here."""
@@ -166,8 +196,9 @@ class Erasures(StoredPart):
         for key in step.keys:
             digest = digest_of(step.tenant, key)
             old = self.record(step.tenant, digest)
-            # Erasing a suppressed user again must not end the suppression.
-            suppress = step.suppress or (old is not None and old.suppress)
+            # Erasing a suppressed user again must neither end nor narrow the suppression.
+            earlier = old.suppress if old is not None else False
+            suppress = True if earlier is True else step.suppress or earlier
             lifting = old is not None and old.lifting and not suppress
             self._put_record(
                 step.tenant,

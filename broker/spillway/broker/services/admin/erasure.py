@@ -16,7 +16,6 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 from spillway.broker.core import erasure, features
-from spillway.broker.core.queue_names import join_subject
 from spillway.broker.errors import NotFound, RequestError, TooMuch
 from spillway.broker.runtime.jobs.erasure.feed import Feed
 from spillway.broker.runtime.jobs.erasure.linked_keys import share_of
@@ -24,9 +23,18 @@ from spillway.broker.runtime.jobs.erasure.steps import ORDERS_AT_ONCE, LedShard,
 from spillway.broker.runtime.peers.all_leaders import insist
 from spillway.broker.runtime.process.context import Context
 from spillway.broker.services.admin.archives import add_archives
-from spillway.broker.services.admin.erasure_sources import Request, covered_tenants
+from spillway.broker.services.admin.erasure_sources import (
+    Request,
+    covered_tenants,
+    may_have_sources,
+)
 from spillway.broker.services.admin.remains import add_remains, conclude
 from spillway.broker.services.admin.source_lists import SourceLists
+from spillway.broker.services.admin.source_suppressions import (
+    SOURCES_AT_ONCE,
+    SourceSuppressions,
+    home_of,
+)
 from spillway.broker.services.admin.warehouse_tables import TablesHandlers
 from spillway.broker.services.admin.write_keys import valid_keys_of
 from spillway.broker.services.auth.audit import note
@@ -36,9 +44,9 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import token, token_bytes
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders
 from spillway.broker.services.rpc.status import tolerating
-from spillway.contract.hashing import digest_of, is_name, shard_of_tenant, where_stored
+from spillway.contract.hashing import digest_of, is_name, where_stored
 from spillway.contract.limits import ERASURES_PER_REQUEST_MAX, NAME_BYTES_MAX
-from spillway.contract.sources import split_source
+from spillway.contract.sources import join_source, split_source
 from spillway.peer.v1.erasure_service_pb2 import STEP_COUNT, FeedCursor, StepOrder
 from spillway.v1 import erasure_pb2 as pb
 
@@ -47,8 +55,6 @@ from spillway.v1 import erasure_pb2 as pb
 PENDING_MAX = 100_000
 # No real cursor is longer, even if a scan is half done in each of 1,024 shards.
 CURSOR_CHARACTERS_MAX = 1 << 20
-# A call about a customer works on this many of its sources at a time.
-SOURCES_AT_ONCE = 16
 
 R = TypeVar("R", pb.EraseRequest, pb.GetErasuresRequest, pb.LiftSuppressionsRequest)
 
@@ -65,6 +71,7 @@ class ErasureHandlers:
         feed: Feed,
         tables: TablesHandlers,
         sources: SourceLists,
+        suppressions: SourceSuppressions,
     ) -> None:
         self._context = context
         self._meta_leader = meta_leader
@@ -74,6 +81,7 @@ class ErasureHandlers:
         self._feed = feed
         self._tables = tables
         self._sources = sources
+        self._suppressions = suppressions
 
     async def Erase(self, request: pb.EraseRequest, context: Any) -> pb.EraseResponse:
         """See admin_service.proto."""
@@ -90,7 +98,15 @@ class ErasureHandlers:
             # Until its portal links are revoked, the customer can add sources.
             await self.revoke_access(request.tenant)
             tenants = await self._tenants(request)
-        return pb.EraseResponse(erasures=await self._in_each(tenants, request, self._erase))
+        found = await self._in_each(tenants, request, self._erase)
+        # The customer may have added a source since they were listed.
+        if (
+            request.suppress
+            and not request.one_source
+            and (later := sorted({*await self._other_sources(request.tenant)} - {*tenants}))
+        ):
+            await self._suppressions.pass_on(request.tenant, later)
+        return pb.EraseResponse(erasures=found)
 
     async def _erase(self, request: pb.EraseRequest) -> list[pb.Erasure]:
         # The tenant's portal links end first. Otherwise a page that is still open could store
@@ -125,8 +141,16 @@ class ErasureHandlers:
                 "some are done",
                 10.0,
             )
+        suppression: erasure.Suppression = request.suppress
+        if (
+            request.suppress
+            and request.one_source
+            and not request.each_source
+            and self._meta.feature(features.INHERITED_SUPPRESSIONS)
+        ):
+            suppression = erasure.ONE_SOURCE
         for i in range(0, len(keys), ORDERS_AT_ONCE):
-            await home.propose(erasure.File(tenant, keys[i : i + ORDERS_AT_ONCE], request.suppress))
+            await home.propose(erasure.File(tenant, keys[i : i + ORDERS_AT_ONCE], suppression))
         return pb.EraseResponse(erasures=await self._described(home, tenant, keys))
 
     async def GetErasures(
@@ -134,22 +158,21 @@ class ErasureHandlers:
     ) -> pb.GetErasuresResponse:
         """See admin_service.proto."""
         keys = await self._keys(request)
-
-        async def read(one: pb.GetErasuresRequest) -> list[pb.Erasure]:
-            tenant = one.tenant.encode()
-            number = self._home_number(tenant)
-            if (
-                response := await self._shards.forward(number, one, pb.GetErasuresResponse)
-            ) is not None:
-                return list(response.erasures)
-            home = self._home(tenant)
-            # A leader that was deposed might report an earlier, finished erasure of a user in place
-            # of the newest.
-            await home.shard.barrier()
-            return await self._described(home, tenant, keys)
-
         tenants = await self._tenants(request)
-        return pb.GetErasuresResponse(erasures=await self._in_each(tenants, request, read))
+        found = await self._in_each(tenants, request, lambda one: self._read(one, keys))
+        return pb.GetErasuresResponse(erasures=found)
+
+    async def _read(self, request: pb.GetErasuresRequest, keys: list[bytes]) -> list[pb.Erasure]:
+        tenant = request.tenant.encode()
+        number = self._home_number(tenant)
+        response = await self._shards.forward(number, request, pb.GetErasuresResponse)
+        if response is not None:
+            return list(response.erasures)
+        home = self._home(tenant)
+        # A leader that was deposed might report an earlier, finished erasure of a user in place of
+        # the newest.
+        await home.shard.barrier()
+        return await self._described(home, tenant, keys)
 
     async def ListErasures(
         self, request: pb.ListErasuresRequest, context: Any
@@ -178,14 +201,49 @@ class ErasureHandlers:
             if response is not None:
                 return list(response.erasures)
             home = self._home(tenant)
+            if not one.each_source:
+                await self._check_not_inherited(home, one.tenant, keys)
             for i in range(0, len(keys), ORDERS_AT_ONCE):
                 digests = [digest_of(tenant, key) for key in keys[i : i + ORDERS_AT_ONCE]]
                 await home.propose(erasure.Lift(tenant, digests))
             return await self._described(home, tenant, keys)
 
         tenants = await self._tenants(request)
+        if request.one_source and not request.each_source and not self._shards.peer:
+            await self._check_no_heirs(request, keys)
         _note(tenants, keys)
         return pb.LiftSuppressionsResponse(erasures=await self._in_each(tenants, request, lift))
+
+    async def _check_not_inherited(self, home: LedShard, tenant: str, keys: list[bytes]) -> None:
+        """Raises RequestError if a suppression would stay after it is lifted in one source."""
+        async for key in self._shards.sliced(keys):
+            if home.state.erasures.inherits(tenant.encode(), key):
+                raise RequestError(
+                    "tenant",
+                    f"{tenant!r} inherits the suppression of {_whom(key.decode())} from its "
+                    f"customer, so nothing was changed. Lift it for {split_source(tenant)[0]!r} "
+                    "with by_customer (--customer)",
+                )
+
+    async def _check_no_heirs(self, request: pb.LiftSuppressionsRequest, keys: list[bytes]) -> None:
+        """Raises RequestError if lifting a suppression in the first source would also lift it in
+        another."""
+        for tenant in await self._other_sources(request.tenant):
+            one = pb.GetErasuresRequest(
+                tenant=tenant, keys=request.keys, whole_tenant=request.whole_tenant
+            )
+            for found in await self._read(one, keys):
+                if found.inherited:
+                    raise RequestError(
+                        "one_source",
+                        f"{tenant!r} inherits the suppression of {_whom(found.key)}, and would "
+                        "lose it, so nothing was changed. Lift it with by_customer (--customer), "
+                        "or first suppress again with by_customer, which gives each source its own",
+                    )
+
+    async def _other_sources(self, tenant: str) -> list[str]:
+        names = await self._sources.of(tenant) if may_have_sources(tenant) else {}
+        return [join_source(tenant, name) for name in names]
 
     async def _tenants(self, request: Request) -> list[str]:
         """Returns the tenants that a request covers. Raises as `covered_tenants`."""
@@ -207,7 +265,9 @@ class ErasureHandlers:
         async def in_one(tenant: str) -> list[pb.Erasure]:
             one = type(request)()
             one.CopyFrom(request)
-            one.tenant, one.by_customer, one.one_source = tenant, False, True
+            one.tenant, one.by_customer = tenant, False
+            if request.by_customer and not isinstance(one, pb.GetErasuresRequest):
+                one.one_source = one.each_source = True
             erasures = await call(one)
             for described in erasures:
                 described.tenant = tenant
@@ -275,9 +335,7 @@ class ErasureHandlers:
         return LedShard(self._context, self._shards.shards, self._home_number(tenant))
 
     def _home_number(self, tenant: bytes) -> int:
-        """Returns the shard with a tenant's erasure records. They apply to all destinations, so the
-        hash is of an empty destination name."""
-        return shard_of_tenant(join_subject(b"", tenant), self._shards.count)
+        return home_of(tenant, self._shards.count)
 
     async def _count(
         self, tenant: str, keys: list[bytes], linked_keys_max: int
@@ -319,10 +377,12 @@ class ErasureHandlers:
                 covering = whole and replace(
                     whole, suppress=False, lifting=False, counts=erasure.no_counts()
                 )
-                found += [
-                    _erasure(key, records.record(tenant, digest_of(tenant, key)) or covering, now)
-                    for key in chunk
-                ]
+                for key in chunk:
+                    record = records.record(tenant, digest_of(tenant, key)) or covering
+                    found.append(described := _erasure(key, record, now))
+                    if records.inherits(tenant, key):
+                        described.suppressed = True
+                        described.inherited = not (record and record.suppress)
         return found
 
 
@@ -343,6 +403,10 @@ def _note(tenants: list[str], keys: list[bytes]) -> None:
         note(users=len(keys), digests=digests)
     if len(tenants) > 1:
         note(sources=len(tenants))
+
+
+def _whom(key: str) -> str:
+    return repr(key) if key else "all its users"
 
 
 def _counted(key: bytes, counts: list[int]) -> pb.Erasure:
@@ -369,7 +433,7 @@ def _erasure(key: bytes, record: erasure.ErasureRecord | None, now: int) -> pb.E
     )
     # A client that lifts a suppression polls until this is false. During `lifting`, some shards may
     # still drop the user's messages.
-    described.suppressed = record.suppress or record.lifting
+    described.suppressed = bool(record.suppress) or record.lifting
     described.number = record.number
     described.request_time.FromMilliseconds(record.filed_ms)
     if not record.erasing:

@@ -31,7 +31,7 @@ async def covered_tenants(request: Request, lists: SourceLists) -> list[str]:
         if request.one_source:
             raise RequestError("one_source", "cannot be combined with by_customer")
         check_customer_name("tenant", customer)
-    elif request.one_source or not _may_have_sources(customer):
+    elif request.one_source or not may_have_sources(customer):
         return [customer]
 
     others = [join_source(customer, name) for name in await lists.of(customer)]
@@ -59,7 +59,8 @@ async def covered_tenants(request: Request, lists: SourceLists) -> list[str]:
     return [customer, *others]
 
 
-def _may_have_sources(tenant: str) -> bool:
+def may_have_sources(tenant: str) -> bool:
+    """Returns whether a tenant's name can be that of a customer."""
     try:
         check_customer(tenant)
     except ValueError:

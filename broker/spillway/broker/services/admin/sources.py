@@ -20,6 +20,7 @@ from spillway.broker.services.admin.source_lists import (
     new_among,
     with_added,
 )
+from spillway.broker.services.admin.source_suppressions import SourceSuppressions
 from spillway.broker.services.auth.access import denied, restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_customer_name, check_some
@@ -39,11 +40,13 @@ class SourceHandlers:
         meta_leader: MetaLeader,
         lists: SourceLists,
         limits: SourceLimits,
+        suppressions: SourceSuppressions,
         revoke_access: Callable[[str], Awaitable[None]],
     ) -> None:
         self._meta = meta_leader.meta
         self._lists = lists
         self._limits = limits
+        self._suppressions = suppressions
         self._revoke_access = revoke_access
 
     async def AddSources(
@@ -70,10 +73,13 @@ class SourceHandlers:
         if link is not None:
             await self._limits.check_not_suspended(customer, context)
             await self._limits.check_unused(tenants[0], context)
-        # The limits come first, so that a failure leaves no source without them.
+        # Limits and suppressions come first, so that a failure leaves no source without them.
         await self._limits.copy(customer, tenants, context)
+        inherit = await self._suppressions.pass_on(customer, tenants)
         response = await self._lists.add(request, link_limit)
         note(added=list(response.added))
+        if not inherit:  # The first suppression may have been filed meanwhile.
+            await self._suppressions.pass_on(customer, tenants)
         return response
 
     async def AddSourcesHere(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from spillway.broker.services.admin import erasure_sources
+from spillway.broker.services.admin.source_lists import SourceLists
 from spillway.v1 import erasure_pb2 as pb
 from spillway.v1.customer_sources_pb2 import AddSourcesRequest, RemoveSourceRequest
 
@@ -73,3 +74,89 @@ async def test_too_many_keys_for_all_sources_erase_nothing(customer, monkeypatch
             "Erase", pb.EraseRequest(tenant="t", keys=["ada", "b"], by_customer=True)
         )
     assert len(await deliver(customer)) == 4
+
+
+async def add(world, name="new"):
+    await world.admin("AddSources", AddSourcesRequest(customer="t", names=[name]))
+
+
+async def accepting(world, *tenants, key="ada"):
+    """Returns those of the tenants in which a new event of the user is delivered."""
+    await deliver(world)
+    for tenant in tenants:
+        await world.put("d", tenant.encode(), tenant=tenant, key=key)
+    return [payload.decode() for payload in await deliver(world)]
+
+
+@pytest.mark.parametrize("key", ["ada", ""])
+@pytest.mark.parametrize(
+    "choice", [{}, {"by_customer": True}, {"one_source": True, "each_source": True}]
+)
+async def test_a_later_source_inherits_a_suppression_until_it_is_lifted(world, choice, key):
+    await call(world, "Erase", key, suppress=True, **choice)
+    await add(world)
+    assert await accepting(world, "t", "t~new", "t~new#2", "t~stranger") == ["t~stranger"]
+    assert await accepting(world, "t~new", key="bob") == ["t~new"] * bool(key)
+    found = await call(world, "GetErasures", key)
+    assert [(one.suppressed, one.inherited) for one in found] == [(True, False), (True, True)]
+
+    await call(world, "LiftSuppressions", key, by_customer=True)
+    assert await accepting(world, "t", "t~new") == ["t", "t~new"]
+    assert not any(one.suppressed for one in await call(world, "GetErasures", key))
+
+
+async def test_a_suppression_for_one_source_stays_there_and_narrows_no_other(world):
+    await call(world, "Erase", "bob", suppress=True)
+    for key in ("ada", "bob"):
+        await call(world, "Erase", key, suppress=True, one_source=True)
+    await call(world, "Erase")
+    await add(world)
+    assert await accepting(world, "t", "t~new") == ["t~new"]
+    assert await accepting(world, "t", "t~new", key="bob") == []
+
+
+async def test_an_inherited_suppression_is_not_lifted_in_one_source(world):
+    await call(world, "Erase", suppress=True)
+    await add(world)
+    with pytest.raises(Refused, match=r"'t~new' inherits.*by_customer"):
+        await call(world, "LiftSuppressions", tenant="t~new")
+    with pytest.raises(Refused, match=r"'t~new' inherits.*would lose it"):
+        await call(world, "LiftSuppressions", one_source=True)
+    assert await accepting(world, "t", "t~new") == []
+
+    await call(world, "Erase", suppress=True, by_customer=True)
+    await call(world, "LiftSuppressions", one_source=True)
+    assert await accepting(world, "t", "t~new") == ["t"]
+
+
+async def test_an_erased_source_inherits_again_when_it_is_added_again(world):
+    await call(world, "Erase", suppress=True)
+    await add(world)
+    await call(world, "Erase", "", tenant="t~new")
+    await add(world)
+    assert await accepting(world, "t~new") == []
+
+
+async def test_the_sources_of_a_customer_without_suppressions_are_not_screened(customer):
+    assert not any(shard.state.erasures.marked for shard in customer.node.shards.values())
+
+
+@pytest.mark.parametrize("method", ["add", "of"])
+async def test_a_source_that_is_added_during_the_first_suppression_inherits_it(
+    world, monkeypatch, method
+):
+    """Each call in turn runs whole after the other has looked, and before that one writes."""
+    original = getattr(SourceLists, method)
+
+    async def interrupted(*arguments):
+        monkeypatch.setattr(SourceLists, method, original)
+        if method == "add":
+            await call(world, "Erase", suppress=True)
+            return await original(*arguments)
+        sources = await original(*arguments)
+        await add(world)
+        return sources
+
+    monkeypatch.setattr(SourceLists, method, interrupted)
+    await (add(world) if method == "add" else call(world, "Erase", suppress=True))
+    assert await accepting(world, "t", "t~new") == []

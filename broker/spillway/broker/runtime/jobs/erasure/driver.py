@@ -161,7 +161,8 @@ class Driver:
                 key=record.key.decode(),
                 digest=digest,
                 number=max(record.number, number_min),
-                suppress=record.suppress,
+                suppress=bool(record.suppress),
+                one_source=record.suppress == erasure.ONE_SOURCE,
             )
             for digest, record in records
         ]

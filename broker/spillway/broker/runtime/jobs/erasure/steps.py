@@ -146,10 +146,16 @@ class Steps:
         self._settings = settings
 
     async def everywhere(
-        self, step: pb.Step.ValueType, name: str, orders: list[pb.StepOrder], seconds: float
+        self,
+        step: pb.Step.ValueType,
+        name: str,
+        orders: list[pb.StepOrder],
+        seconds: float,
+        only_in: int | None = None,
     ) -> list[pb.StepResult]:
-        """Takes a step in all shards, each leader within `seconds`. Returns a result for each
-        order. `name` is the tenant or, with STEP_FORGET, the deleted destination."""
+        """Takes a step in all shards, or `only_in` one, each leader within `seconds`. Returns a
+        result for each order. `name` is the tenant or, with STEP_FORGET, the deleted
+        destination."""
         known_ms = self._context.now_ms()
 
         async def ask(leader: str, shards: list[int]) -> pb.TakeStepResponse:
@@ -165,9 +171,8 @@ class Steps:
             # This step ends operator stops, which are in the directory and not in shards.
             responses = [await ask(await self._leaders.find_meta(), [])]
         else:
-            responses, _ = await ask_leaders(
-                self._leaders, range(1, self._context.config.shards + 1), ask, RequiredShards.ALL
-            )
+            numbers = range(1, self._context.config.shards + 1) if only_in is None else [only_in]
+            responses, _ = await ask_leaders(self._leaders, numbers, ask, RequiredShards.ALL)
         results = [pb.StepResult(counts=erasure.no_counts()) for _ in orders]
         for response in responses:
             for total, part in zip(results, response.results, strict=False):
@@ -181,6 +186,7 @@ class Steps:
                 # The command line does not erase a linked key that is `identified`, because a key
                 # that is itself a `userId` may be another person's.
                 total.identified |= part.identified
+                total.may_suppress |= part.may_suppress
                 add_linked(total.linked_keys, part.linked_keys, len(orders))
         return results
 
@@ -209,7 +215,11 @@ class Steps:
         """Takes a step in some shards of this process, one after the other."""
         name = request.name
         orders = [
-            erasure.Order(requested.digest, requested.number, requested.suppress)
+            erasure.Order(
+                requested.digest,
+                requested.number,
+                erasure.ONE_SOURCE if requested.one_source else requested.suppress,
+            )
             for requested in request.orders
         ]
         by_key = {
@@ -259,6 +269,13 @@ class Steps:
                 await self._unblock(led, name, orders, response)
             elif request.step == pb.STEP_COUNT:
                 await self._count(led, name, list(by_key), response)
+            elif request.step == pb.STEP_FIND_SUPPRESSIONS and orders:
+                await led.shard.barrier()  # A deposed leader could lack the latest.
+                # A suppression has a pending record here until it has a mark in every shard.
+                response.results[0].may_suppress = any(
+                    name.encode() in tenants
+                    for tenants in (led.state.erasures.pending, led.state.erasures.marked)
+                )
             elif request.step == pb.STEP_FORGET and await self._forget(led, name):
                 unsubscribed.append(led.shard)
         # Other processes may route by the removed subscriptions until their settings leases end.
