@@ -214,7 +214,10 @@ class _Customers(Operator):
         ]
         while (
             await self._call(
-                "UpdateTenants", admin.UpdateTenantsRequest(destination="hooks", tenants=tenants)
+                "UpdateTenants",
+                admin.UpdateTenantsRequest(
+                    destination="hooks", tenants=tenants, remove=["disabled"]
+                ),
             )
             is None
         ):

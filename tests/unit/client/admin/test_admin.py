@@ -265,8 +265,8 @@ def test_no_field_of_the_protocol_is_forgotten() -> None:
         unset = {field.name for field in message.DESCRIPTOR.fields} - {
             field.name for field, _ in message.ListFields()
         }
-        # That one excludes a number; see test_auto_concurrency.
-        assert unset - {"concurrency_auto"} <= later
+        # The first excludes a number; see test_auto_concurrency. The other is only written.
+        assert unset - {"concurrency_auto", "move_credentials"} <= later
 
 
 @pytest.mark.parametrize(

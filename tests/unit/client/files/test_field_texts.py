@@ -64,6 +64,7 @@ def test_every_field_is_set_shown_and_removed_by_its_key():
             "tenants",
             "needs",
             "http.signing_secret_ends",
+            "http.credentials_generation",
             "http.url",
             "http.url_per_tenant",
         ):

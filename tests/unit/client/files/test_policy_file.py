@@ -244,6 +244,7 @@ def test_the_page_tells_every_key() -> None:
         "policy",
         "http",
         "warnings",
+        "move_credentials",
     }
     assert {row.removeprefix("targets.") for row in rows} == fields
 

@@ -125,32 +125,44 @@ def test_a_wrapper_with_values_stays_away_from_a_customers_url(network, wrapper,
     assert bare != kept
 
 
-@pytest.mark.parametrize("url", ["", "https://partner.example/"])
-async def test_at_the_operators_url_the_operators_credentials_win(network, url):
-    """A customer only adds headers there, also if the destination got its own later."""
-    headers = {"x-key": "a", "X_Key": "b", "Authorization": "c", "X-Mine": "d"}
-    sent = await network.post(
-        EVERYTHING,
-        "tls",
-        *(f"headers.{name.lower()}" for name in headers),
-        url=url,
-        headers=headers,
-        tls={"ca": "mine"},
-    )
+@pytest.mark.parametrize("url", ["", "https://shared.example/other"])
+async def test_at_the_operators_url_a_customer_adds_headers(network, url):
+    sent = await network.post(EVERYTHING, "headers.x-mine", url=url, headers={"X-Mine": "d"})
     assert sent.http.headers == {"X-Key": "operator", "X-Mine": "d"}
     assert (sent.http.oauth2, sent.http.tls) == (EVERYTHING["oauth2"], EVERYTHING["tls"])
-    assert (
-        await network.post({"url": "https://user:password@shared.example/"}, "oauth2", oauth2=LOGIN)
-    ).http.oauth2 is None
-    assert (await network.post({}, "tls", url=url, tls={"ca": "mine"})).http.tls is None
+
+
+@pytest.mark.parametrize("url", ["", "https://shared.example/other"])
+@pytest.mark.parametrize(
+    ("part", "own"),
+    [
+        ("headers.x-key", {"headers": {"x-key": "a"}}),
+        ("headers.x_key", {"headers": {"X_Key": "b"}}),
+        ("headers.authorization", {"headers": {"Authorization": "c"}}),
+        ("tls", {"tls": {"ca": "mine"}}),
+        ("oauth2", {"oauth2": LOGIN}),
+    ],
+)
+async def test_a_customers_part_that_conflicts_with_the_operators_holds_the_tenant(
+    network, url, part, own
+):
+    """The destination may have got its own later. With either of the two, events could reach the
+    wrong account."""
+    endpoint = guarded(Endpoint(url=url, set_by_customer=[part], **own))
+    result = await network.channel(**EVERYTHING).senders.of("acme", endpoint).post(b"", {})
+    assert part in result.detail and not network.sent
 
 
 @pytest.mark.parametrize(
-    ("url", "withheld", "kept"),
-    [("", (), ["mine"]), (OWN, (), ["mine"]), (OWN, ("credentials",), ["a", "b", "mine"])],
+    ("url", "withheld", "refused"),
+    [
+        ("", (), ["values.a", "values.b"]),
+        (SHARED + "/other", (), ["values.a", "values.b"]),
+        (SHARED + "/other", ("credentials",), []),
+        (OWN, (), []),
+    ],
 )
-def test_at_the_operators_url_the_operators_values_win(url, withheld, kept):
-    """The destination may have got them after the customer set its own."""
+def test_a_customers_value_conflicts_only_with_an_inherited_one(url, withheld, refused):
     target = HttpTarget(
         SHARED, values={"a": "1", "c": "1"}, secrets={"b": "file:b"}, withhold_from_tenants=withheld
     )
@@ -159,7 +171,7 @@ def test_at_the_operators_url_the_operators_values_win(url, withheld, kept):
         values=dict.fromkeys(("a", "b", "c", "mine"), "2"),
         set_by_customer=["values.a", "values.b", "values.mine"],
     )
-    assert set(effective(target, endpoint_from_pb(own)).endpoint.values) == {*kept, "c"}
+    assert effective(target, endpoint_from_pb(own)).refused_parts == refused
 
 
 async def test_a_customers_token_url_gets_nothing_of_the_operator(network):
@@ -176,18 +188,6 @@ async def test_a_customers_token_url_gets_nothing_of_the_operator(network):
         False,
     )
     assert "operator" not in server.secret_values
-
-
-async def test_a_customers_login_that_is_left_out_changes_nothing_for_the_destinations(network):
-    """The destination got its login later. Its token URL needs the certificate and a private
-    address."""
-    await network.post(EVERYTHING, "oauth2", oauth2=LOGIN)
-    server = network.sent[0][0].http
-    assert (server.url, server.tls, server.allow_private_addresses) == (
-        EVERYTHING["oauth2"].token_url,
-        EVERYTHING["tls"],
-        True,
-    )
 
 
 async def test_of_withheld_secrets_only_those_that_sign_are_read(network):
@@ -208,18 +208,14 @@ async def test_of_withheld_secrets_only_those_that_sign_are_read(network):
 @pytest.mark.parametrize(
     ("withheld", "own", "headers", "left_out"),
     [
-        ((), {"url": OWN}, {"X-Key"}, ["OAuth token"]),
-        (("credentials",), {"url": OWN}, set(), []),
-        ((), {"url": "https://user:password@acme.example/"}, {"X-Key", "Authorization"}, []),
+        ((), {"url": OWN}, set(), []),
+        ((), {"url": OWN, "inherits_credentials": True}, {"X-Key"}, ["OAuth token"]),
+        (("credentials",), {"url": OWN, "inherits_credentials": True}, set(), []),
         (
             (),
-            {
-                "aws": {},
-                "headers": {"Authorization": "1"},
-                "set_by_customer": ["aws", "headers.authorization"],
-            },
-            {"X-Key"},
-            ["OAuth token"],
+            {"url": "https://user:password@acme.example/", "inherits_credentials": True},
+            {"X-Key", "Authorization"},
+            [],
         ),
     ],
 )
