@@ -8825,6 +8825,10 @@ type PatchTenantsRequest struct {
 	DeleteWaiting bool `protobuf:"varint,11,opt,name=delete_waiting,json=deleteWaiting,proto3" json:"delete_waiting,omitempty"`
 	// A subscription that this change disables or removes still gets its waiting messages.
 	Drain bool `protobuf:"varint,12,opt,name=drain,proto3" json:"drain,omitempty"`
+	// The values come from a file, which may be older than the stored settings. As with a replacement,
+	// `remove` must then name each field rule, current signing secret and setting of a customer's that
+	// the change replaces. Since 0.9.0.
+	FromFile bool `protobuf:"varint,13,opt,name=from_file,json=fromFile,proto3" json:"from_file,omitempty"`
 	// Used between nodes, in place of `destination`: one for each tenant.
 	Places        []*TenantPlace `protobuf:"bytes,15,rep,name=places,proto3" json:"places,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -8941,6 +8945,13 @@ func (x *PatchTenantsRequest) GetDeleteWaiting() bool {
 func (x *PatchTenantsRequest) GetDrain() bool {
 	if x != nil {
 		return x.Drain
+	}
+	return false
+}
+
+func (x *PatchTenantsRequest) GetFromFile() bool {
+	if x != nil {
+		return x.FromFile
 	}
 	return false
 }
@@ -11983,7 +11994,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0eevent_patterns\x18\f \x03(\tR\reventPatterns\x12\x12\n" +
 	"\x04etag\x18\r \x01(\tR\x04etag\x12$\n" +
 	"\x0emust_not_exist\x18\x0e \x01(\bR\fmustNotExist\x12#\n" +
-	"\rkeep_disabled\x18\x0f \x01(\bR\fkeepDisabled\"\xf8\x03\n" +
+	"\rkeep_disabled\x18\x0f \x01(\bR\fkeepDisabled\"\x95\x04\n" +
 	"\x13PatchTenantsRequest\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12-\n" +
 	"\atenants\x18\x02 \x03(\v2\x13.spillway.v1.TenantR\atenants\x12\x1f\n" +
@@ -11999,7 +12010,8 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x06remove\x18\n" +
 	" \x03(\tR\x06remove\x12%\n" +
 	"\x0edelete_waiting\x18\v \x01(\bR\rdeleteWaiting\x12\x14\n" +
-	"\x05drain\x18\f \x01(\bR\x05drain\x120\n" +
+	"\x05drain\x18\f \x01(\bR\x05drain\x12\x1b\n" +
+	"\tfrom_file\x18\r \x01(\bR\bfromFile\x120\n" +
 	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xdc\x02\n" +
 	"\vTenantPlace\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +

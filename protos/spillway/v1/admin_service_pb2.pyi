@@ -5056,6 +5056,7 @@ class PatchTenantsRequest(_message.Message):
     REMOVE_FIELD_NUMBER: _builtins.int
     DELETE_WAITING_FIELD_NUMBER: _builtins.int
     DRAIN_FIELD_NUMBER: _builtins.int
+    FROM_FILE_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
@@ -5089,6 +5090,11 @@ class PatchTenantsRequest(_message.Message):
     """
     drain: _builtins.bool
     """A subscription that this change disables or removes still gets its waiting messages."""
+    from_file: _builtins.bool
+    """The values come from a file, which may be older than the stored settings. As with a replacement,
+    `remove` must then name each field rule, current signing secret and setting of a customer's that
+    the change replaces. Since 0.9.0.
+    """
     @_builtins.property
     def tenants(self) -> _containers.RepeatedCompositeFieldContainer[Global___Tenant]:
         """1 to 1000 different tenants."""
@@ -5133,11 +5139,12 @@ class PatchTenantsRequest(_message.Message):
         remove: _abc.Iterable[_builtins.str] | None = ...,
         delete_waiting: _builtins.bool = ...,
         drain: _builtins.bool = ...,
+        from_file: _builtins.bool = ...,
         places: _abc.Iterable[Global___TenantPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "delete_waiting", b"delete_waiting", "destination", b"destination", "drain", b"drain", "existing_only", b"existing_only", "keep_shared_url", b"keep_shared_url", "later_events_only", b"later_events_only", "move_credentials", b"move_credentials", "places", b"places", "remove", b"remove", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["as_customer", b"as_customer", "delete_waiting", b"delete_waiting", "destination", b"destination", "drain", b"drain", "existing_only", b"existing_only", "from_file", b"from_file", "keep_shared_url", b"keep_shared_url", "later_events_only", b"later_events_only", "move_credentials", b"move_credentials", "places", b"places", "remove", b"remove", "tenants", b"tenants", "update_mask", b"update_mask", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

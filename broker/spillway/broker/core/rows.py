@@ -221,11 +221,11 @@ _MESSAGE_2 = struct.Struct("<BQQQ")
 # Version 3 adds `body_key`, which names a shared body. In place of the body follows a stub with
 # only the message's id, for searches.
 _MESSAGE_3 = struct.Struct("<BQQQQ")
-_SETTINGS_VERSION: Final = 3
+_SETTINGS_VERSION: Final = 4
 # Each older version, with how many fields of `TenantSettings` it has. Version 1 came with feature
-# level 4. Version 2 (level 5) adds the fields from `etag` on, and version 3 (level 7) those from
-# `consent_categories` on.
-_SETTINGS_FIELDS: Final = ((1, 8), (2, 13))
+# level 4. Version 2 (level 5) adds the fields from `etag` on, version 3 (level 7) those from
+# `consent_categories` on, and version 4 (level 9) `customer_choices`.
+_SETTINGS_FIELDS: Final = ((1, 8), (2, 13), (3, 15))
 _DEDUP_VALUE: Final = struct.Struct(">QQ")
 _MINUTE = struct.Struct(">I")
 _pack_sequence: Final = _SEQUENCE.pack

@@ -53,7 +53,7 @@ class TenantSettings(
     """The row of a tenant's settings, in a destination or on the source of a route.
     `rows.encode_settings` sets the version."""
 
-    version: Literal[1, 2, 3]
+    version: Literal[1, 2, 3, 4]
     endpoint: bytes = b""  # serialized spillway.v1.Endpoint
     has_url: bool = False
     disabled: bool = False
@@ -73,6 +73,9 @@ class TenantSettings(
     # Version 3:
     consent_categories: tuple[str, ...] = ()  # replace those of the destination
     earlier: tuple[EarlierFilter, ...] = ()  # oldest first; see `earlier_filters`
+    # Version 4: the subscriptions whose events or filter a customer has chosen, sorted. An empty
+    # name stands for the tenant's own.
+    customer_choices: tuple[str, ...] = ()
 
     def stops(self, tenancy: Tenancy) -> bool:
         """Returns whether nothing may be delivered to the tenant: it is disabled, or it has no URL

@@ -161,6 +161,7 @@ class _Sender:
                             tenants,
                             mask,
                             dry_run=dry_run,
+                            from_file=True,
                             timeout=CALL_SECONDS,
                             **self._options,
                         )

@@ -159,11 +159,7 @@ class Admin(
         DestinationNotFound, and Conflict if its etag is set and outdated. Raises InvalidArgument
         if it would remove a protection that `remove` does not name, such as "http.drop_fields"."""
         request = chunked.update_request(destination, create, remove)
-        response = await self._call(request, timeout)
-        return destination_from_pb(
-            response.destination,
-            [*response.warnings, *ignored(request.destination, response.destination)],
-        )
+        return chunked.updated(request, await self._call(request, timeout))
 
     async def delete_destination(
         self, name: str, *, etag: str = "", timeout: float = TIMEOUT_SECONDS

@@ -99,12 +99,7 @@ async def update(
         for i, answer in enumerate(response.responses):
             refusal = refused.get(i)
             if refusal is None:
-                results.append(
-                    destination_from_pb(
-                        answer.destination,
-                        [*answer.warnings, *ignored(requests[i].destination, answer.destination)],
-                    )
-                )
+                results.append(updated(requests[i], answer))
             elif isinstance(refusal, Unavailable):
                 # A call for this one alone tries again for as long as `timeout` allows.
                 results.append(
@@ -141,6 +136,16 @@ def _requests(
         chunk.append(request)
     if chunk:
         yield chunk
+
+
+def updated(
+    request: pb.UpdateDestinationRequest, response: pb.UpdateDestinationResponse
+) -> Destination:
+    """Returns the destination that an update has stored, with its warnings."""
+    # Credentials that stay at an earlier origin are missing on purpose.
+    is_complete = "credentials" not in request.remove
+    missing = ignored(request.destination, response.destination) if is_complete else []
+    return destination_from_pb(response.destination, [*response.warnings, *missing])
 
 
 def update_request(

@@ -139,6 +139,7 @@ class TenantCalls(Calls):
         move_credentials: bool = False,
         later_events_only: bool = True,
         drain: bool = False,
+        from_file: bool = False,
         timeout: float = TIMEOUT_SECONDS,
     ) -> list[TenantChange]:
         """Works like `update_tenants`, but changes only selected fields.
@@ -147,7 +148,8 @@ class TenantCalls(Calls):
         "subscriptions.crm". A listed field is cleared if the tenant does not set it. Without a
         mask, every field with a non-default value is updated. Set `as_customer` when you forward a
         customer's input, to apply the restrictions of the manage scope. `drain` works as in
-        `unsubscribe`.
+        `unsubscribe`. Set `from_file` if the values may be older than the stored ones: `remove`
+        must then name the protections and customers' settings that they replace.
 
         Raises Conflict if an etag is set and outdated, and AlreadyExists if `must_not_exist` does
         not hold. Raises OutcomeUnknown instead if an earlier attempt of this call got no response,
@@ -168,6 +170,7 @@ class TenantCalls(Calls):
                     delete_waiting=not later_events_only,
                     later_events_only=later_events_only,
                     drain=drain,
+                    from_file=from_file,
                 ),
                 timeout,
             )

@@ -302,7 +302,7 @@ def test_damage_is_refused_with_words_that_say_what_is_wrong():
         (rows.decode_queue_row, encode([3])),
         (rows.decode_queue_row, encode([2])),
         (rows.decode_settings, encode([3, None])),
-        (rows.decode_settings, encode([4])),
+        (rows.decode_settings, encode([5])),
         (rows.decode_dead, encode([0])),
         (rows.decode_dead, encode([1, b"d\0t", 1, "", 1, 1, b""])),
         (rows.check_dead, b"mq"),

@@ -209,6 +209,8 @@ class TenantStore:
             self._meta_leader.meta.require(
                 features.PATTERNS, "events: an entry with * is a pattern; "
             )
+        if not self._context.feature(features.CUSTOMER_CHOICES):
+            new = replace(new, customer_choices=())
         # A request cannot set when and why a tenant was disabled. Both are carried over until it is
         # enabled.
         if old is not None and old.disabled_ms:

@@ -164,6 +164,7 @@ class TenantWriter:
                         keep_shared_url=request.keep_shared_url,
                         move_credentials=request.move_credentials,
                         remove=request.remove,
+                        from_file=request.from_file,
                     ),
                     timeout=CHANGE_SECONDS,
                     metadata=self._meta_leader.applied_metadata(),

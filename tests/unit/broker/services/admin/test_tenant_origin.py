@@ -4,6 +4,7 @@ a tenant removes nothing by omission."""
 from __future__ import annotations
 
 import pytest
+from spillway.broker.core.directory import Target
 from spillway.broker.core.queue_names import encode_subject
 from spillway.broker.core.rows import decode_settings
 from spillway.contract.hashing import shard_of_tenant
@@ -13,7 +14,7 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint, OAuth2
 
 from tests.unit.broker.node_world import Refused
-from tests.unit.broker.services.admin.test_customer_parts import SECRET, patch, stored
+from tests.unit.broker.services.admin.test_customer_parts import SECRET, patch, stored, subscribe
 from tests.unit.broker.services.admin.test_secrets import get
 
 SHARED, OLD, NEW = (f"https://{host}.example/in" for host in ("all", "old", "new"))
@@ -175,3 +176,63 @@ async def test_an_old_file_does_not_bring_back_a_rotated_secret(leader):
     await patch(leader, customer=False, http={"signing_secrets": [SECRET + "BBBB"]})
     with pytest.raises(Refused, match="the current signing secret"):
         await patch(leader, "*", customer=False, http=http)
+
+
+async def merge(world, *remove, place="d", **fields):
+    request = pb.PatchTenantsRequest(
+        destination=place, tenants=[{"name": "t", **fields}], remove=remove, from_file=True
+    )
+    if "drop_fields" in fields.get("http", {}):  # A file names the lists that it has.
+        request.update_mask.append("http.drop_fields")
+    return await world.admin("PatchTenants", request)
+
+
+@pytest.mark.parametrize(
+    ("older", "newer", "path"),
+    [
+        ({"events": ["Paid"]}, {"events": ["Refunded"]}, "events"),
+        (
+            {"http": {"drop_fields": ["a"]}},
+            {"http": {"drop_fields": ["a", "b"]}},
+            "http.drop_fields",
+        ),
+        ({"http": {"values": {"key": "1"}}}, {"http": {"values": {"key": "2"}}}, "http.values.key"),
+        (
+            {"http": {"url": OLD, "signing_secrets": [SECRET]}},
+            {"http": {"signing_secrets": [SECRET + "BBBB"]}},
+            "http.signing_secrets",
+        ),
+    ],
+)
+async def test_a_merged_file_undoes_nothing_that_a_customer_did_since(leader, older, newer, path):
+    await patch(leader, **older)
+    await merge(leader, **older)
+    await patch(leader, **newer)
+    with pytest.raises(Refused, match=rf"\(--remove {path}\)"):
+        await merge(leader, **older)
+    await merge(leader, path, **older)
+
+
+async def test_a_file_replaces_an_operators_choice_of_events_but_not_a_customers(leader):
+    leader.route("r", Target("d", by_subscription=True))
+    for name in ("Paid", "Refunded"):
+        await merge(leader, place="r", subscriptions={"d": {"events": [name]}})
+    await subscribe(leader, d={"events": ["Viewed"]})
+    tenant = {"name": "t", "subscriptions": {"d": {"events": ["Paid"]}}}
+    with pytest.raises(Refused, match=r"--remove subscriptions\.d\.events"):
+        await leader.admin(
+            "UpdateTenants", pb.UpdateTenantsRequest(destination="r", tenants=[tenant])
+        )
+
+
+async def test_an_export_takes_no_key_to_another_origin(leader):
+    await update(leader, {"url": OLD})
+    await patch(leader, http={"headers": {"X-Key": "hush"}})
+    exported = (await stored(leader)).http
+    await update(leader, {"url": NEW}, "credentials")
+    assert not (await patch(leader, "*", customer=False, http=exported)).differences
+    assert (await sent(leader)).hold_reason
+
+    exported.url = SHARED
+    await patch(leader, customer=False, http=exported)
+    assert "hush" not in str(await stored(leader))

@@ -8,6 +8,7 @@ runs use it, too.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -27,6 +28,7 @@ from spillway.broker.errors import (
 )
 from spillway.broker.runtime.destinations.warehouses import needs_of, warehouse_of
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
+from spillway.broker.services.admin.convert.customer_choices import with_customer_choices
 from spillway.broker.services.admin.convert.customer_parts import (
     check_and_mark,
     check_further_endpoint,
@@ -70,15 +72,17 @@ from spillway.broker.services.admin.convert.subscriptions import switches
 from spillway.broker.services.admin.convert.tenant import etag_of, parse_tenant, tenant_proto
 from spillway.broker.services.admin.convert.tenant_origin import (
     follow_origin,
+    forget_written_back,
     keep_signing_secrets,
     needs_first_secret,
     restore_hidden_secrets,
 )
 from spillway.broker.services.admin.convert.tenant_removals import (
     fallbacks,
-    omitted_secret,
     omitted_settings,
     omitted_subscriptions,
+    replaced_protections,
+    replaces_endpoint,
 )
 from spillway.broker.services.diagnosis.needs import Needs
 from spillway.broker.services.rpc.fields import entry
@@ -137,8 +141,17 @@ def stored_settings(
     """Returns a tenant's settings after a change, as they are stored, or None if it has none left.
     Raises RequestError, PermissionDenied, or Unavailable during an upgrade."""
     _check_conditions(item, request, old)
+    # An etag shows that the caller has read what the customer has chosen.
+    may_be_outdated = (paths is WHOLE or request.from_file) and not item.given.etag
+    with_choices = partial(
+        with_customer_choices,
+        item.field,
+        old or UNSET,
+        request=request,
+        may_be_outdated=may_be_outdated,
+    )
     if isinstance(item.place, Route):
-        return _new_subscriptions(item, request, paths, old or UNSET)
+        return with_choices(_new_subscriptions(item, request, paths, old or UNSET))
     if item.step == pb.ENDPOINT_STEP_DISCONNECT and not item.given.http.ByteSize():
         return disconnected(old or UNSET)
 
@@ -153,7 +166,8 @@ def stored_settings(
         # unchanged, or that part would become the operator's.
         if old is not None and not request.as_customer:
             item = item._replace(given=sealer.recognized(owner, item.given, old))
-        new = _after_step(item, _new_settings(item, place, target, request, paths, old))
+        new = with_choices(_new_settings(item, place, target, request, paths, old))
+        new = _after_step(item, new)
     if new is None:
         return None
     new = sealer.tenant(item.field, owner, new, old, public_values(needs_of(place)))
@@ -342,6 +356,8 @@ def _settle_endpoint(
         public |= plain_values(target.warehouse)
 
     restore_hidden_secrets(old, new, supplied)
+    if not request.as_customer:
+        forget_written_back(target, old, supplied)
     if old.inherits_credentials and "inherits_credentials" not in named:
         new.inherits_credentials = True
     is_other = follow_origin(target, old, new, supplied, public, move=request.move_credentials)
@@ -364,9 +380,9 @@ def _settle_endpoint(
     keep_hash_key(old, new, inherits=inherits, owner_key=item.owner_hash_key)
 
     removals = [*fallbacks(target, old, new, public)]
-    removals += omitted_settings(before, tenant, paths, customer=request.as_customer)
-    if not is_other:
-        removals += omitted_secret(old, new, paths)
+    removals += omitted_settings(before, tenant, paths)
+    if replaces_endpoint(paths) or request.from_file:
+        removals += replaced_protections(old, new, paths, request, at_same_origin=not is_other)
     # A fallback and an omission may have the same path. The first says more.
     first = {removal.path: removal for removal in reversed(removals)}
     check_removals(field, reversed(first.values()), request.remove)

@@ -71,8 +71,8 @@ def left_behind(http: HttpTarget, old: Endpoint, new: Endpoint) -> list[str]:
         return []
     return [
         f"http.url: the credentials for {before} ({', '.join(lost)}) are removed, because the URL "
-        "has another origin; enter those for the new URL, or say that the receiver has moved "
-        "(--move-credentials) in the change of the URL"
+        "has another origin; enter those for the new URL. They follow only a change of the URL "
+        "that has move_credentials (--move-credentials)"
     ]
 
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from spillway.contract.http.authentication import logins_of
-from spillway.contract.http.customers import URL
-from spillway.contract.http.fields import KEY, given, hidden
+from spillway.contract.http.customers import TLS, URL, header_part, value_part
+from spillway.contract.http.fields import AUTHENTICATION, KEY, given, hidden
 from spillway.contract.http.origins import (
     CREDENTIAL_FIELDS,
     SIGNING_FIELDS,
@@ -35,6 +35,27 @@ def restore_hidden_secrets(old: Endpoint, new: Endpoint, supplied: Endpoint) -> 
     if old.signing_secrets and list(new.signing_secrets) == hidden(KEY, old.signing_secrets):
         new.signing_secrets[:] = old.signing_secrets
         _copy(supplied, Endpoint(), SIGNING_FIELDS)
+
+
+def forget_written_back(target: HttpTarget, old: Endpoint, supplied: Endpoint) -> None:
+    """Removes from what an operator supplies the stored credentials that it merely writes back, as
+    an export does. That concerns those of the customer, and all that the destination has left
+    behind."""
+    theirs, is_all = set(old.set_by_customer), is_left_behind(target, old)
+    for table, part_of in (
+        ("headers", header_part),
+        ("values", value_part),
+        ("secrets", "secrets.{}".format),
+    ):
+        entries = getattr(supplied, table)
+        for name, text in getattr(old, table).items():
+            if entries.get(name) == text and (is_all or part_of(name) in theirs):
+                del entries[name]
+    owners = {name: name for name in (*AUTHENTICATION, TLS)} | dict.fromkeys(SIGNING_FIELDS, URL)
+    stored, sent = given(old), given(supplied)
+    for name, part in owners.items():
+        if name in sent and sent[name] == stored.get(name) and (is_all or part in theirs):
+            supplied.ClearField(name)  # type: ignore[arg-type]
 
 
 def follow_origin(

@@ -15,40 +15,50 @@ from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
 
 
-def omitted_settings(
-    old: pb.Tenant, new: pb.Tenant, paths: Sequence[Path], *, customer: bool
-) -> Iterator[Removal]:
-    """Yields the choices and protections that a tenant loses because a change replaces it as a
-    whole. A change that names a field removes nothing by omission. A `customer` may replace its own
-    credentials in that way."""
+def replaces_endpoint(paths: Sequence[Path]) -> bool:
+    """Returns whether a mask replaces a tenant's `http` as a whole."""
+    return any([field.name for field in path.fields] == ["http"] for path in paths)
+
+
+def omitted_settings(old: pb.Tenant, new: pb.Tenant, paths: Sequence[Path]) -> Iterator[Removal]:
+    """Yields the URL and the choices that a tenant loses because a change replaces it as a whole. A
+    change that names a field removes nothing by omission."""
     if paths is WHOLE:
         yield from _omitted_choices(old, new, "")
         if old.consent_categories and not new.consent_categories:
             yield Removal("consent_categories", "the tenant's consent categories")
-    if _replaces_endpoint(paths):
-        yield from _omitted_from_endpoint(old.http, new.http)
-        for part in () if customer else lost_parts(old.http, new.http):
-            yield Removal(f"http.{part}", "what the customer has set")
+    if replaces_endpoint(paths):
+        if old.http.url and not new.http.url:
+            yield Removal("http.url", "the tenant's own URL")
+        if old.http.mapping.filter and not new.http.mapping.filter:
+            yield Removal("http.mapping.filter", "the filter of the tenant's mapping")
 
 
-def _replaces_endpoint(paths: Sequence[Path]) -> bool:
-    return any([field.name for field in path.fields] == ["http"] for path in paths)
-
-
-def _omitted_from_endpoint(old: Endpoint, new: Endpoint) -> Iterator[Removal]:
-    if old.url and not new.url:
-        yield Removal("http.url", "the tenant's own URL")
-    if old.mapping.filter and not new.mapping.filter:
-        yield Removal("http.mapping.filter", "the filter of the tenant's mapping")
+def replaced_protections(
+    old: Endpoint,
+    new: Endpoint,
+    paths: Sequence[Path],
+    request: pb.PatchTenantsRequest,
+    *,
+    at_same_origin: bool,
+) -> Iterator[Removal]:
+    """Yields the field rules, the signing secret and the customer's parts that give way to values
+    which may be older. A list that the mask names and the request empties is removed on purpose."""
+    emptied = {
+        path.fields[-1].name
+        for path in paths
+        if path.fields[-1].name in (*RULE_LISTS, "signing_secrets")
+        and not getattr(new, path.fields[-1].name)
+    }
     for name in RULE_LISTS:
-        if lost := [path for path in getattr(old, name) if path not in getattr(new, name)]:
+        lost = [path for path in getattr(old, name) if path not in getattr(new, name)]
+        if lost and name not in emptied:
             yield Removal(f"http.{name}", f"the rules that hide {', '.join(lost)}")
+    for part in () if request.as_customer else lost_parts(old, new):
+        yield Removal(f"http.{part}", "what the customer has set")
 
-
-def omitted_secret(old: Endpoint, new: Endpoint, paths: Sequence[Path]) -> Iterator[Removal]:
-    """Yields the current signing secret, if a replacement of the endpoint at the same origin lacks
-    it. An old file would otherwise bring back a secret that has been rotated."""
-    if _replaces_endpoint(paths) and old.signing_secrets and (new.url or not old.url):
+    has_same_receiver = at_same_origin and (new.url or not old.url)
+    if old.signing_secrets and has_same_receiver and "signing_secrets" not in emptied:
         kept = map(signing_secret_id, new.signing_secrets)
         if signing_secret_id(old.signing_secrets[0]) not in kept:
             yield Removal("http.signing_secrets", "the current signing secret")
