@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import NamedTuple
 
+from spillway.contract.event_names import NAME_FIELDS
 from spillway.contract.http.secrets import signing_key
 
 TOLERANCE_SECONDS = 300  # for the time in a signature
@@ -81,6 +82,9 @@ def _slack(secret: str, value: str, headers: Headers, body: bytes) -> Signatures
     )
 
 
+# These formats carry any payload, such as a Segment call, whose `type` is only "track".
+_NAME_PLACES = tuple(f".{field}" for field in NAME_FIELDS)
+
 SENDERS = {
     "github": Sender("x-hub-signature-256", _github, ("x-github-delivery",), ("x-github-event",)),
     "stripe": Sender("stripe-signature", _stripe, (".id",), (".type",)),
@@ -92,9 +96,9 @@ SENDERS = {
     ),
     "slack": Sender("x-slack-signature", _slack, (".event_id",), (".event.type", ".type")),
     "standard": Sender(
-        "webhook-signature", partial(_standard, "webhook"), ("webhook-id",), (".type",)
+        "webhook-signature", partial(_standard, "webhook"), ("webhook-id",), _NAME_PLACES
     ),
-    "svix": Sender("svix-signature", partial(_standard, "svix"), ("svix-id",), (".type",)),
+    "svix": Sender("svix-signature", partial(_standard, "svix"), ("svix-id",), _NAME_PLACES),
 }
 # These two differ only in the names of their headers. A service may switch from one to the other,
 # so a hook of either kind accepts both.
