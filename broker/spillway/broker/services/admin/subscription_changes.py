@@ -141,7 +141,10 @@ class SubscriptionChanges:
             on_route.differences.extend(
                 prefix + _DELIVERIES.get(line, line) for line in change.differences
             )
-            on_route.warnings.extend(prefix + line for line in change.warnings)
+            # One who only switches a target off has no use for a list of what it lacks.
+            edit = in_target.item
+            if edit.step != pb.ENDPOINT_STEP_DISCONNECT or edit.given.http.ByteSize():
+                on_route.warnings.extend(prefix + line for line in change.warnings)
             # Reads hide signing secrets from customers, so this response is where one learns that
             # of its new URL.
             for secret in stored.get(in_target.item.subject, change).signing_secrets.values():
