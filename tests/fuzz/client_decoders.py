@@ -692,7 +692,7 @@ def decoders() -> list[Decoder]:
             "policy-file",
             _policies,
             (InvalidArgument,),
-            (_DESTINATIONS, _ROUTES, _DESTINATIONS + _ROUTES, b'name = "d"\nttl = 5'),
+            (_DESTINATIONS, _ROUTES, _DESTINATIONS + _ROUTES, b'name = "d"\nttl = "5s"'),
             (client + "policy_file", client + "admin_wire"),
         ),
         Decoder(

@@ -45,7 +45,10 @@ def test_old_commands_keep_what_is_sealed_and_old_nodes_refuse_it(
         old.start()
         with sync.Client(new.addresses) as client:
             client.admin.create_destination(
-                Destination("d", http=HttpTarget("https://a.example/", headers={"A": "hush"}))
+                Destination(
+                    "d",
+                    http=HttpTarget("https://a.example/", headers={"A": "hush"}, concurrency_max=8),
+                )
             )
             client.admin.update_tenants("d", [Tenant("t", Endpoint(headers={"B": "hush"}))])
             sealed = client.admin.get_destination("d").http

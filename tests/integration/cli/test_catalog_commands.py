@@ -55,7 +55,17 @@ def test_the_catalog_is_offered_in_steps_and_applied_again(command_line, cluster
         stored = admin.get_destinations(sorted(usable)).values()
         assert all(one.http.url.startswith("https://bridge.example/") for one in stored)
 
-        golden(run("catalog", "apply", "braze", GA4, "--bridge", "https://moved.example"))
+        golden(
+            run(
+                "catalog",
+                "apply",
+                "braze",
+                GA4,
+                "--bridge",
+                "https://moved.example",
+                "--move-credentials",
+            )
+        )
         assert admin.get_tenant("braze", "acme") == tenant
         assert admin.get_destination("braze").policy.consent_categories == ("C0004",)
 

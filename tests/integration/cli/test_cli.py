@@ -789,7 +789,7 @@ def test_a_backup_is_written_verified_and_restored(run: Run, node: str, tmp_path
         "restore", backup, "--data-dir", str(tmp_path / "data"), "--cluster", "other"
     )
     assert code == 0 and "restored: node n1 of cluster 'other'" in out, err
-    assert "erased since then are back" in out and "unsuppress`" in out
+    assert "spillway cluster resume" in out
     assert run("restore", str(tmp_path / "nothing"), "--data-dir", str(tmp_path / "data2"))[0] == 2
 
 

@@ -349,7 +349,7 @@ async def test_a_batch_that_was_cut_off_is_stored_once_or_named(
                 TopicPartition(
                     "t", partition, 1, f"spillway sends up to 4 since {int(time.time()) - age}"
                 )
-                for partition, age in enumerate((0, 3600))
+                for partition, age in enumerate((0, 90_000))
             ],
             asynchronous=False,
         )
@@ -480,7 +480,10 @@ async def test_destinations_are_checked_first(client: Client) -> None:
         Destination(
             "lossy",
             DeliveryPolicy(
-                ordered=False, ttl=60, dedup_window=7200, tenant_retention=Retention(bytes_max=1000)
+                ordered=False,
+                ttl=60,
+                dedup_window=172_800,
+                tenant_retention=Retention(bytes_max=1000),
             ),
         )
     )
@@ -491,7 +494,10 @@ async def test_destinations_are_checked_first(client: Client) -> None:
     await client.admin.create_destination("plain")
     await client.admin.create_route(Route("inner", (RouteTarget("lossy"),)))
     await client.admin.create_route(Route("outer", (RouteTarget("plain"), RouteTarget("inner"))))
-    assert [await dedup_seconds(client.admin, name) for name in ("plain", "outer")] == [600, 7200]
+    assert [await dedup_seconds(client.admin, name) for name in ("plain", "outer")] == [
+        86_400,
+        172_800,
+    ]
 
 
 def test_a_setting_that_kafka_refuses_shows_no_secret(kafka: MockKafka, program: Program) -> None:

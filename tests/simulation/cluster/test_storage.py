@@ -72,7 +72,12 @@ def test_only_the_filler_misses_copies_and_each_is_counted(
 
         stats = (await admin.GetDestinationStats(pb.GetDestinationStatsRequest(name="crm"))).stats
         stored = stats.dead_letters if dead else stats.messages - 20
-        assert 70 <= stored <= 140 and stats.HasField("last_overflow_time")
+        assert 70 <= stored <= 140
+        if dead:  # The oldest dead letters make room, so no copy is skipped.
+            assert stats.dead_letters_evicted_total == 400 - stored
+            assert not stats.HasField("last_overflow_time")
+            return
+        assert stats.HasField("last_overflow_time")
         counts = (
             await admin.ListDeliveryCounts(ListDeliveryCountsRequest(destination="crm", total=True))
         ).counts

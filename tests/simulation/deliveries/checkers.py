@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from spillway.broker.core.queue_names import decode_queue, names_of_copies, tenant_and_key_of
+from spillway.contract.http.fields import HIDDEN
 from spillway.v1 import deliveries_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -76,8 +77,10 @@ def agree(world, records, before, after):
     erased: then it has none. A full disk may cost older records. `before` and `after` are the
     stories from when the reading began and ended."""
     found = defaultdict(list)
+    without_key = {copy._replace(key=HIDDEN): copy for copy in after}  # as field rules show it
     for one in records:
         copy = Copy(one.shard, one.sequence, one.destination, one.tenant, one.key)
+        copy = without_key.get(copy, copy)
         if copy not in after:
             raise Violation(
                 "log",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 
+from spillway.contract.http.fields import HIDDEN
 from spillway.v1.deliveries_pb2 import ListDeliveriesRequest
 
 from tests.simulation.cluster.clients import Operator
@@ -35,6 +36,8 @@ class LogReader(Operator):
             )
             own = [other for other in self.records if other.tenant == one.tenant]
             field, value, passes = self._draw_filter(one)
+            if field == "key" and any(other.key == HIDDEN for other in own):
+                continue  # Field rules hide the keys, so the matches are unknown.
             await self._compare(list(filter(passes, own)), tenant=one.tenant, **{field: value})
         self.finished = True
 

@@ -289,12 +289,15 @@ class World:
             ),
         )
 
-    async def set_tenant(self, name: str = "t", **fields: Any) -> Any:
+    async def set_tenant(self, name: str = "t", delete_waiting: bool = False, **fields: Any) -> Any:
         """Replaces the settings of a tenant of "d", and returns the change."""
         answer = await self.admin(
             "UpdateTenants",
             UpdateTenantsRequest(
-                destination="d", tenants=[{"name": name, **fields}], remove=WHOLE_TENANT
+                destination="d",
+                tenants=[{"name": name, **fields}],
+                remove=WHOLE_TENANT,
+                delete_waiting=delete_waiting,
             ),
         )
         return answer.changes[0]

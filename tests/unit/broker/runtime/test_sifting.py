@@ -47,7 +47,7 @@ async def test_a_filter_works_while_its_tenant_is_stopped(
         await pass_time(leader)
     await leader.put("d", *[b"x"] * 100, key="drop")
     await leader.put("d", b"second", key="second")
-    await leader.set_tenant(filter=WANTED, **settings)
+    await leader.set_tenant(filter=WANTED, delete_waiting=backlog, **settings)
     await pass_time(leader)
     assert (leader.totals("d").discarded, leader.totals("d").messages) == (100, 2)
     assert not await leader.take(consumer)
@@ -75,7 +75,7 @@ async def test_a_large_backlog_goes_at_a_bounded_rate_and_holds_up_nobody(
     admission = leader.node.context.admission
     admission.on = True
     admission.is_high_priority(b"other", 0.0)
-    await leader.set_tenant(filter="false")
+    await leader.set_tenant(filter="false", delete_waiting=True)
     await time.run(0.2)
     await leader.put("d", b"x", tenant="third")
     await leader.put("d", b"other", tenant="other")

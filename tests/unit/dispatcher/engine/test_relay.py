@@ -157,15 +157,20 @@ async def test_a_tenants_own_url_is_no_relay(relay):
 async def test_a_customers_headers_replace_none_of_the_operators(relay):
     """Nodes refuse most of these, but a destination may have changed since they were stored."""
     relay.configure(mapping=SETTINGS, **TOKEN)
-    names = ["Bridge-Token", "bridge_token", "Bridge-Settings", "Bridge_Settings"]
-    names += ["Spillway-Tenant", "Spillway_Tenant"]
+    await relay.deliver(
+        headers={"bridge_token": "forged"},
+        values={"bridge": "forged"},
+        set_by_customer=["headers.bridge_token", "values.bridge"],
+    )
+    assert not relay.requests
+
+    names = ["Bridge-Settings", "Bridge_Settings", "Spillway-Tenant", "Spillway_Tenant"]
     await relay.deliver(
         headers=dict.fromkeys(names, "forged"),
-        values={"key": "${bridge}", "bridge": "forged"},
+        values={"key": "${bridge}"},
         set_by_customer=[
             *(f"headers.{name.lower()}" for name in names),
             "values.key",
-            "values.bridge",
         ],
     )
     (lines,) = relay.requests

@@ -350,7 +350,10 @@ async def test_a_new_filter_counts_held_messages_without_releasing_them_and_can_
     hub, time, receipts
 ):
     patch = pb.PatchTenantsRequest(
-        destination="a", tenants=[{"name": "t", "filter": 'id == "m1"'}], validate_only=True
+        destination="a",
+        tenants=[{"name": "t", "filter": 'id == "m1"'}],
+        validate_only=True,
+        delete_waiting=True,
     )
     backlog = (await hub.ask("PatchTenants", patch)).changes[0].backlog
     assert (backlog.waiting, backlog.removed_min, backlog.removed_max, hub.totals("a").held) == (
@@ -359,7 +362,7 @@ async def test_a_new_filter_counts_held_messages_without_releasing_them_and_can_
         3,
         3,
     )
-    patch.validate_only, patch.later_events_only = False, True
+    patch.validate_only = patch.delete_waiting = False
     await hub.ask("PatchTenants", patch)
     for shard in hub.node.shards.values():
         shard.checkpoint()

@@ -236,7 +236,7 @@ async def test_dedup_ids_take_their_tenants_share_of_the_disk_until_they_expire(
         await send(world, 1, 0, to=to, ids="b"),
         await send(world, 5, 0, "quiet", to, ids="b"),
     ) == (0, 5)
-    world.tick(12 * 60_000)
+    world.tick({"d": 12 * 60_000, "hub": 27 * 3_600_000}[to])
     await leave(world, 20_000)
     assert not any(runtime.state.accounts.totals for runtime in world.node.shards.values())
     assert await send(world, 1, 0, to=to, ids="b") == 1

@@ -240,9 +240,8 @@ async def test_an_action_takes_the_dead_letters_that_its_reason_lists(
         listing.page_token = page.next_page_token
     assert len(listed) == len((await summary(leader, reason=reason)).newest) == count
 
-    request = getattr(pb, f"{action}Request")(
-        destination="d", reason=reason, whole_destination=True
-    )
+    extent = {"whole_destination": True} if action == "PurgeDeadLetters" else {}
+    request = getattr(pb, f"{action}Request")(destination="d", reason=reason, **extent)
     if count or action == "PurgeDeadLetters":
         await leader.admin(action, request)
     else:

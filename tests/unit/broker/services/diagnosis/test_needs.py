@@ -346,7 +346,7 @@ def test_a_declaration_survives_the_protocol_and_an_export():
             category="C",
             sends=("A, B",),
         ),
-        HttpTarget(url_per_tenant=True),
+        HttpTarget(url_per_tenant=True, concurrency_max="auto"),
     )
     back = from_table(destination_table(destination_from_pb(destination_proto(stored(given)))))
     assert compared(given, back, False) == ("unchanged", {})

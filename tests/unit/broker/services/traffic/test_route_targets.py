@@ -106,9 +106,13 @@ async def test_only_targets_that_are_on_get_copies(hub):
     assert (await subscribe(hub, {"a": {"disabled": True}, "b": {}})).differences == [
         "subscriptions.a: off",
         "subscriptions.b: on",
+        "subscriptions.a.deliveries: stopped; waiting events are kept",
     ]
     assert await copies(hub) == ["b/t", "c/t", "d/t"]
-    assert (await subscribe(hub, {}, "subscriptions.c")).differences == ["subscriptions.c: removed"]
+    assert (await subscribe(hub, {}, "subscriptions.c")).differences == [
+        "subscriptions.c: removed",
+        "subscriptions.c.deliveries: stopped; waiting events are kept",
+    ]
     hub.tick(60_000)  # the leader has to prove again that it leads
     assert await copies(hub) == ["b/t", "d/t"]
 
@@ -148,7 +152,7 @@ async def test_one_call_stores_the_url_and_keeps_the_other_settings(hub):
     await hub.admin(
         "UpdateTenants",
         pb.UpdateTenantsRequest(
-            destination="a", tenants=[{"name": "t", "http": {"headers": {"K": "hush"}}}]
+            destination="a", tenants=[{"name": "t", "http": {"drop_fields": ["email"]}}]
         ),
     )
     wanted = {"a": {"http": {"url": URL}}, "b": {"http": {"headers": {"Key": "hush"}}}}
@@ -159,9 +163,8 @@ async def test_one_call_stores_the_url_and_keeps_the_other_settings(hub):
         change.differences == dry.differences
         and "subscriptions.b.http.headers.Key: set" in change.differences
     )
-    assert (await settings(hub, "a")).http == pb.Tenant(
-        http={"url": URL, "headers": {"K": "hush"}}
-    ).http
+    stored = (await settings(hub, "a")).http
+    assert (stored.url, stored.drop_fields) == (URL, ["email"])
     assert await settings(hub, "s") == pb.Tenant(
         name="t", etag=change.etag, subscriptions={"a": {}, "b": {}}
     )
@@ -266,7 +269,8 @@ async def test_a_full_target_is_skipped_unless_the_route_says_otherwise(hub, pol
 )
 async def test_a_switch_keeps_its_filter_unless_that_is_changed(hub, mask, given, after):
     await subscribe(hub, {"a": {"filter": "true"}})
-    await subscribe(hub, {"a": given}, *mask)
+    remove = ["subscriptions.a.filter"] * (mask == ("subscriptions.a",))
+    await subscribe(hub, {"a": given}, *mask, remove=remove)
     assert dict((await settings(hub, "s")).subscriptions) == {"a": pb.Subscription(**after)}
     with pytest.raises(Refused, match="end it at http"):
         await subscribe(hub, {"a": given}, "subscriptions.a.http.url")
@@ -275,7 +279,7 @@ async def test_a_switch_keeps_its_filter_unless_that_is_changed(hub, mask, given
 async def test_a_subscription_to_a_removed_target_may_stay_but_not_begin(hub):
     await subscribe(hub, {"a": {}, "b": {}})
     await route(hub, "s", "a", "c", remove=["targets.b"])
-    await subscribe(hub, {"b": {}, "c": {}}, "*")
+    await subscribe(hub, {"b": {}, "c": {}}, "*", remove=["subscriptions.a"])
     assert await copies(hub) == ["c/t"]
     await subscribe(hub, {"b": {"disabled": True}})
     for tenant in ("t", "new"):

@@ -252,8 +252,7 @@ async def test_a_response_that_repeats_the_request_shows_no_credential(site):
         (OWN, {}, {"headers": {"Authorization": "mine"}}, "mine"),
         (None, {"oauth2": OAuth2("never-asked", "operator")}, {"aws": ROLE}, "acme1"),
         (None, {"headers": {"Authorization": "operator"}}, {"aws": ROLE}, "acme1"),
-        # A customer's does not, also if the destination got its own later.
-        (OWN, {}, {"aws": ROLE, "set_by_customer": ["aws"]}, "OWN1"),
+        # A customer's is used where the destination has none.
         (None, {}, {"aws": ROLE, "set_by_customer": ["aws"]}, "acme1"),
     ],
 )
@@ -270,11 +269,16 @@ async def test_a_customers_url_inherits_no_login(site, aws):
     assert sender.target.http.aws is None and sender.target.request_signer is None
 
 
-async def test_a_customer_cannot_choose_the_operation_of_a_login_that_came_later(site):
-    await site.sender(
-        OWN, {"headers": {"X-Amz-Target": "Purge"}, "set_by_customer": ["headers.x-amz-target"]}
-    ).post(b"", {})
-    assert "X-Amz-Target" not in site.requests[0][0].headers
+@pytest.mark.parametrize(
+    "own",
+    [
+        {"headers": {"X-Amz-Target": "Purge"}, "set_by_customer": ["headers.x-amz-target"]},
+        {"aws": ROLE, "set_by_customer": ["aws"]},
+    ],
+)
+async def test_a_customer_cannot_steer_or_replace_a_login_that_came_later(site, own):
+    result = await site.sender(OWN, own).post(b"", {})
+    assert own["set_by_customer"][0] in result.detail and not site.requests
 
 
 @pytest.mark.parametrize(
