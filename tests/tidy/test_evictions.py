@@ -16,6 +16,7 @@ BY_HAND = re.compile(
 )
 EXCEPTIONS = {
     "primitives/bounded_map.py": "is the one",
+    "broker/core/directory/ended_keys.py": "is replicated state",
     "broker/core/producers.py": "is replicated state",
     "broker/core/shard/dedup.py": "is compiled, and may add an entry for each message",
     "broker/core/shard/queues.py": "is compiled, and may add an entry for each message",

@@ -31,10 +31,11 @@ async def disconnect(
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
-    """Disconnects a tenant's warehouse, and deletes its stored URL and credentials.
+    """Disconnects a tenant's warehouse.
 
-    The tables stay, and so do the tenant's other settings, such as its chosen events and field
-    rules. Erasures no longer reach the tables, so the command warns if some are pending."""
+    Its stored URL and credentials are deleted. The tables stay, and so do the tenant's other
+    settings, such as its chosen events and field rules. Erasures no longer reach the tables, so the
+    command warns if some are pending."""
     from spillway.client import InvalidArgument, NotFound, Tenant
     from spillway.contract.warehouses import CONNECTION_FIELDS
 

@@ -476,10 +476,10 @@ async def delete_endpoint(
     yes: Yes = False,
     output: Format = Output.TABLE,
 ) -> None:
-    """Deletes an endpoint with its subscriptions, waiting messages and dead letters.
+    """Deletes a tenant's endpoint.
 
-    The tenant's limits and field rules stay. Its later messages never go to the destination's
-    URL."""
+    Its subscriptions, waiting messages and dead letters go with it. The tenant's limits and field
+    rules stay. Its later messages never go to the destination's URL."""
     found = await admin.delete_endpoint(destination, tenant, dry_run=True)
     confirm_or_exit(
         f"delete the endpoint of {tenant!r} at {destination!r}, with {_counted(found)}?", yes

@@ -286,7 +286,7 @@ async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | N
 async def show_one(
     admin: Admin, destination: DestinationOrRoute, tenant: Tenant, output: Format = Output.TABLE
 ) -> int:
-    """Shows a tenant's backlog, circuit breaker, limits and settings.
+    """Shows a tenant's backlog, state, limits and settings.
 
     Also explains why its messages are not being delivered. If DESTINATION is the source of a route,
     shows the tenant's subscriptions."""
@@ -498,8 +498,8 @@ async def limits(
     output: Format = Output.TABLE,
     connection: Connection = CONNECTION_OPTIONS,
 ) -> None:
-    """Shows or changes a tenant's limits in the destination's policy. Limits that you omit keep
-    their current values.
+    """Shows or changes a tenant's limits. They are stored in the destination's policy, and those
+    that you omit keep their current values.
 
     This is the older way to limit a tenant. Prefer `tenant apply`, whose settings take
     precedence."""

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any
 
-from spillway.client.files.field_keys import with_units
 from spillway.contract.http.fields import SECRETS, hidden
 
 
@@ -62,6 +61,9 @@ def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
     """Flattens nested fields into a table: {"limit": {"burst": 2}} becomes {"limit.burst": "2"}.
     Settings that are durations get their units."""
     rows: dict[str, str] = {}
+    # This loads gRPC, which the help of the command line must not wait for.
+    from spillway.client.files.field_keys import with_units
+
     for name, item in with_units(value).items():
         if isinstance(item, Mapping) and item:
             rows |= flat(item, f"{prefix}{name}.")
