@@ -7,7 +7,9 @@ endpoint and a new signing secret in that text.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterator
+from copy import copy
 from dataclasses import replace
 from typing import Any, ClassVar
 from urllib.parse import parse_qs, urlsplit
@@ -209,6 +211,20 @@ class Files(Options):
 
     kinds = (c.Edit, c.Replace, c.ListSubscriptions, c.Choose)
 
+    _removals: tuple[str, ...] = ()
+
+    def make(self, change: c.Change) -> str:
+        """A row may be older than a customer's choice, so replacing that must be confirmed."""
+        try:
+            return super().make(change)
+        except Refused as refusal:
+            removals = tuple(re.findall(r"--remove [\w.#-]+", str(refusal)))
+            if not (removals and isinstance(change, c.Edit | c.Choose)):
+                raise
+        confirming = copy(self)
+        confirming._removals = tuple(word for one in removals for word in one.split())
+        return Options.make(confirming, change)
+
     def _words(self, change: c.Change) -> list[str]:
         world, route, destination = self.place
         match change:
@@ -227,7 +243,7 @@ class Files(Options):
         file = world.hub.directory / f"{destination}-tenants"
         file.write_text(text)
         move = ["--move-credentials"] * getattr(change, "move", False)
-        return ["tenant", "apply", where, "-f", str(file), *move]
+        return ["tenant", "apply", where, "-f", str(file), *move, *self._removals]
 
     def _csv(self, endpoint: str, cells: dict[str, str]) -> str:
         row = {"tenant": TENANT, "target": self.place.target(endpoint)} | cells
