@@ -23,6 +23,9 @@ from spillway.client.programs.connecting import OPTIONS, Option
 
 from tests.two_ends import NICENESS, TwoEnds, begins_at_the_end
 
+# The promises stand outside a file of tests, and several folders import them.
+pytest.register_assert_rewrite("tests.promises.promises")
+
 # Tests stop servers under open channels, and gRPC's threads remark on that, also between tests,
 # where nothing captures it. So they get the level that the command line sets for itself. It must
 # stay set: gRPC does not keep what it has read.
