@@ -42,7 +42,7 @@ class Scrubber:
     def __init__(
         self, admin: Admin, destination: str, store: Store, expire_after: float | None
     ) -> None:
-        """With `expire_after`, it also deletes the events that are older than so many seconds."""
+        """If `expire_after` is set, a scrub also deletes events older than that many seconds."""
         self.failure = ""  # why this archiver's last scrub has failed
         self._admin = admin
         self._destination = destination
