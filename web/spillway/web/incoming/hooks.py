@@ -187,9 +187,9 @@ def _send_request(
     event_id = dedup_id = ""
     if hook.sender is not None:
         sender = sender_of(hook.sender, headers)
-        event_id, headers["event-type"] = find(sender.id), find(sender.type)
+        event_id, headers["event-type"] = find(sender.id), find(sender.name or sender.type)
         # GitHub gives all apps the same id for an event, and Shopify gives it to all topics.
-        dedup_id = event_id and as_name(f"{hook.name}/{headers['event-type']}/{event_id}")
+        dedup_id = event_id and as_name(f"{hook.name}/{find(sender.type)}/{event_id}")
     request = SendRequest()
     request.records.add(
         destination=hook.destination,

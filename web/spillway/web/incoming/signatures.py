@@ -44,6 +44,7 @@ class Sender(NamedTuple):
     signed: Callable[[str, str, Headers, bytes], Signatures]
     id: tuple[str, ...]
     type: tuple[str, ...]
+    name: tuple[str, ...] = ()  # the places of the event's name, if that is not its type
 
 
 def _github(secret: str, value: str, headers: Headers, body: bytes) -> Signatures:
@@ -96,9 +97,15 @@ SENDERS = {
     ),
     "slack": Sender("x-slack-signature", _slack, (".event_id",), (".event.type", ".type")),
     "standard": Sender(
-        "webhook-signature", partial(_standard, "webhook"), ("webhook-id",), _NAME_PLACES
+        "webhook-signature",
+        partial(_standard, "webhook"),
+        ("webhook-id",),
+        (".type",),
+        _NAME_PLACES,
     ),
-    "svix": Sender("svix-signature", partial(_standard, "svix"), ("svix-id",), _NAME_PLACES),
+    "svix": Sender(
+        "svix-signature", partial(_standard, "svix"), ("svix-id",), (".type",), _NAME_PLACES
+    ),
 }
 # These two differ only in the names of their headers. A service may switch from one to the other,
 # so a hook of either kind accepts both.
