@@ -255,6 +255,7 @@ def lose_the_machine_and_restore(life):
     assert "is lost" in said and "write-key create" in said and "of tenant 'acme'" in said
     life.start(LEVEL_MAX)
     life.receiver.requests.clear()
+    assert life.track("before-the-revocations") == 503
     assert "still paused" in hub.run("cluster", "resume", "--yes")
     hub.run("resume", "crm")
     block_until(lambda: life.delivered() == {"not-loaded", "not-archived"}, life.delivered)

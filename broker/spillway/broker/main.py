@@ -219,10 +219,10 @@ def restore(argv: list[str]) -> int:
         f"{program()} serve {node_flags} {cluster_flags}\n  others: {program()} serve "
         f"{arguments(join=config.peer_listen)} {cluster_flags}     (each with its own id and an "
         "empty directory)\n  The cluster that was backed up must not run under this name any "
-        "more.\n  All destinations are paused, because the backup has the events of users who "
-        "were erased since.\n  Repeat the erasures, suppressions, revocations of tokens and other "
-        f"changes made since then, and run:\n    {program()} cluster resume     (--archive STORE "
-        "repeats the erasures that an archive lists)"
+        "more.\n  All destinations are paused, and stored tokens and write keys wait, because the "
+        "backup lacks later erasures and revocations.\n  Repeat those, and the suppressions and "
+        f"other changes made since then, and run:\n    {program()} cluster resume     (--archive "
+        "STORE repeats the erasures that an archive lists)"
     )
     _print_links(links)
     return 0

@@ -1,8 +1,10 @@
 """Writes and reads the reason of the pause with which a restored cluster starts.
 
 A backup has the events of users who were erased after it was taken. So a restore pauses every
-destination, until the operator has repeated those erasures. These are ordinary pauses, which every
-version can store and end. Only their reason tells them from others, so its text is a stored format.
+destination, until the operator has repeated those erasures. It also has the tokens that were
+revoked since, so nodes accept no stored token while such a pause lasts. These are ordinary pauses,
+which every version can store and end. Only their reason tells them from others, so its text is a
+stored format.
 """
 
 from __future__ import annotations

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import pytest
 from spillway.archive import erasures
 from spillway.archive.objects import Archive
-from spillway.client import Client, DeliveryPolicy, Destination, Route, RouteTarget
+from spillway.client import Client, DeliveryPolicy, Destination, InvalidArgument, Route, RouteTarget
 from spillway.system.stores import open_store
 
 from tests.integration.broker.test_backup import FLAGS, restored, spillway, take
@@ -52,6 +53,8 @@ async def test_users_who_were_erased_after_the_backup_stay_erased(cluster, tmp_p
         await admin.create_destination("new")
         assert (await spillway(*resume, f"{tmp_path}/no-archive"))[0]
         assert (await pauses()).keys() == {"crm", "archive", "new"}
+        with pytest.raises(InvalidArgument, match="marks a restore's pause"):
+            await admin.pause("new", reason=(await pauses())["crm"])
         code, out, _ = await spillway("check", "-a", node.address)
         assert code == 1 and "cluster resume" in out
 

@@ -148,8 +148,9 @@ async def resume(
 ) -> None:
     """Starts the deliveries of a restored cluster or hub.
 
-    A restore pauses all destinations, because the backup has the events of users who were erased
-    after it. Repeat those erasures first. A destination that was paused in the backup stays so."""
+    A restore pauses all destinations, and suspends stored tokens and write keys, because the backup
+    lacks later erasures and revocations. Repeat those first. A destination that was paused in the
+    backup stays so."""
     from spillway.cli.commands import restored
     from spillway.cli.commands.archive import opened_archive
 
@@ -161,7 +162,9 @@ async def resume(
             return
         since = min(pause.backup_time for pause in pauses.values())
         erasures = "the erasures" if archive is None else "any erasures that the archive lacks"
-        confirm_or_exit(f"have you repeated {erasures}, from {when(since)} on?", yes)
+        confirm_or_exit(
+            f"have you repeated the revocations and {erasures}, from {when(since)} on?", yes
+        )
         if archive is not None:
             async with opened_archive(archive, "--archive") as opened:
                 repeated = await restored.repeat_erasures(admin, opened, since)

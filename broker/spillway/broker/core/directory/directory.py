@@ -90,8 +90,9 @@ from spillway.broker.core.directory.items import (
 from spillway.broker.core.directory.links import PortalLinks
 from spillway.broker.core.features import DELIVERY_LOG, ENDED_KEYS, LARGE, LEVEL_MIN
 from spillway.broker.core.policy import Policy
-from spillway.broker.core.queue_names import Subject, decode_subject, destination_of
+from spillway.broker.core.queue_names import Subject, decode_subject, destination_of, is_tenant
 from spillway.contract.limits import NOTIFICATIONS, TENANT_WRITE_KEYS_MAX
+from spillway.contract.restore_pause import RestorePause, restore_pause_of
 from spillway.contract.sources import split_source
 
 # These limits keep the directory small enough for the memory of every process.
@@ -156,6 +157,8 @@ class Directory:
         # Other parts keep a reference to this object, so it is emptied and not replaced.
         self.colocation.clear()
         self.operator_stops: dict[Subject, OperatorStop] = {}
+        self.restore_pauses: dict[Subject, RestorePause] = {}
+        """The destinations that a restore still keeps paused."""
         self.archives: dict[str, ArchiveState] = {}  # by destination
         self.members: dict[str, Member] = {}
         # The latest demotion of each node, even if it has ended.
@@ -329,6 +332,9 @@ class Directory:
                 self.colocation.follow(item)
             case OperatorStop():
                 self.operator_stops[item.subject] = item
+                self.restore_pauses.pop(item.subject, None)
+                if not is_tenant(item.subject) and (pause := restore_pause_of(item.paused)):
+                    self.restore_pauses[item.subject] = pause
             case ArchiveState():
                 self.archives[item.destination] = item
 
@@ -487,6 +493,7 @@ class Directory:
             stop for subject, stop in self.operator_stops.items() if destination_of(subject) == name
         ]:
             del self.operator_stops[stop.subject]
+            self.restore_pauses.pop(stop.subject, None)
             rows.delete(stop)
         if (archive := self.archives.pop(command.name, None)) is not None:
             rows.delete(archive)
@@ -639,6 +646,7 @@ class Directory:
 
         if stop.paused is None and not stop.parked_until:
             self.operator_stops.pop(command.subject, None)
+            self.restore_pauses.pop(command.subject, None)
             rows.delete(stop)
         elif known is None and len(self.operator_stops) >= OPERATOR_STOPS_MAX:
             change.outcome = FULL

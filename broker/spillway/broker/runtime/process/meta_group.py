@@ -37,7 +37,7 @@ from spillway.broker.core.directory import (
 from spillway.broker.core.directory.commands import CYCLE_SEPARATOR
 from spillway.broker.core.directory.items import MoveItem, with_default_log
 from spillway.broker.core.policy import Policy, level_of
-from spillway.broker.core.queue_names import DestinationName, Subject, encode_destination, is_tenant
+from spillway.broker.core.queue_names import DestinationName, Subject, encode_destination
 from spillway.broker.core.redaction import named
 from spillway.broker.core.tenant_settings import UNIFORM, URLS, Tenancy
 from spillway.broker.errors import (
@@ -57,7 +57,6 @@ from spillway.contract.filters import level_in_batch, level_of_filter
 from spillway.contract.http.fields import levels
 from spillway.contract.limits import CONCURRENCY, NOTIFICATIONS, TENANT_WRITE_KEYS_MAX
 from spillway.contract.mapping.fields import OF_BATCH
-from spillway.contract.restore_pause import RestorePause, restore_pause_of
 from spillway.v1.admin_service_pb2 import HttpTarget
 
 # Further changes are refused while this many wait to be proposed.
@@ -219,16 +218,10 @@ class MetaRuntime:
         )
         stored = stored_destination(change, destination, etag, field)
         # A new destination could get erased users' events, too, by a replay or as a warehouse.
-        if before is None and (pause := self._restore_pause()):
-            await self.set_operator_stop(encode_destination(stored.name), pause.reason, paused=True)
+        if before is None and (pause := next(iter(self.directory.restore_pauses.values()), None)):
+            reason = pause._replace(earlier=None).reason
+            await self.set_operator_stop(encode_destination(stored.name), reason, paused=True)
         return stored
-
-    def _restore_pause(self) -> RestorePause | None:
-        """Returns the pause for a new destination, while a restore keeps any other paused."""
-        for subject, stop in self.directory.operator_stops.items():
-            if not is_tenant(subject) and (pause := restore_pause_of(stop.paused)):
-                return RestorePause(pause.backup_time)
-        return None
 
     async def add_traits(self, name: str, traits: int) -> None:
         """Notes what kinds of settings the tenants of a destination have. Raises NotFound,

@@ -22,7 +22,7 @@ from spillway.broker.core.queue_names import (
     prefix_of,
 )
 from spillway.broker.core.rows import prefix_end
-from spillway.broker.errors import Unavailable
+from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.peers.all_leaders import RequiredShards, insist
 from spillway.broker.runtime.replica.breakers import Breakers
 from spillway.broker.services.rpc.failures import failure_proto
@@ -33,6 +33,7 @@ from spillway.broker.services.rpc.pages import Pager, no_token, page_size, place
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.subjects import requested_subject
 from spillway.broker.services.rpc.visible_tenants import VisibleTenants, visible_tenants_in
+from spillway.contract.restore_pause import restore_pause_of
 from spillway.primitives.chunks import chunks
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -69,6 +70,9 @@ class BreakerHandlers:
     ) -> pb.PauseDeliveryResponse:
         """See admin_service.proto."""
         check_reason("reason", request.reason)
+        # With this reason, the admin of one destination could lock out all stored tokens.
+        if restore_pause_of(request.reason):
+            raise RequestError("reason", "is the one that marks a restore's pause; give another")
         await self._change_stop(request, context, pause=request.reason, paused=True)
         return pb.PauseDeliveryResponse()
 

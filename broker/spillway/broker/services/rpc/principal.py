@@ -39,7 +39,7 @@ from spillway.broker.core.access import (
     WriteKey,
 )
 from spillway.broker.core.directory import Directory
-from spillway.broker.errors import ConfigError, Unauthenticated
+from spillway.broker.errors import ConfigError, Unauthenticated, Unavailable
 from spillway.contract.files.changes import stamp_of
 from spillway.contract.files.text import text_of
 from spillway.contract.sources import SEPARATOR, join_source
@@ -282,7 +282,7 @@ class Authenticator:
 
     async def identify(self, context: Any) -> Principal:
         """Returns who makes a call, by its metadata and connection. Raises Unauthenticated, or
-        Unavailable if a link's sources cannot be read."""
+        Unavailable if it cannot tell yet."""
         if not self._required:
             return Principal(subject_of(context) or "anonymous")
         return await self.by_header(
@@ -365,7 +365,7 @@ class Authenticator:
         )
 
     async def _stored(self, token_id: str, secret: str) -> Principal:
-        """Verifies a token that the meta group stores. Raises Unauthenticated."""
+        """Verifies a token that the meta group stores. Raises Unauthenticated, Unavailable."""
         row = self._row(token_id)
         # Another node may have made it a moment ago.
         if row is None and self._behind() and self._waiting < WAITING_MAX:
@@ -384,6 +384,14 @@ class Authenticator:
             raise Unauthenticated("the token is not valid, or was revoked")
         if row.expires_ms and row.expires_ms <= self._now() * 1000:
             raise Unauthenticated(f"the token {token_id} has expired")
+        # A backup cannot show which tokens were revoked after it. Senders retry on this error,
+        # whereas Unauthenticated would make them drop their events.
+        if self._directory().restore_pauses:
+            raise Unavailable(
+                "the cluster was restored from a backup, and accepts no stored token or write key "
+                "until an operator has repeated the revocations and run `spillway cluster resume`; "
+                "use the token of a node's admin_token_file for that"
+            )
         # The permissions of links are not cached, as the many links would displace the tokens of
         # producers. By `link`, `auth.access` limits the caller to the calls that links may make,
         # and `redaction` hides the operator's texts.

@@ -21,7 +21,7 @@ async def losses(backup: Backup, links: list[str] | None) -> list[str]:
         await _of_events(backup),
         "newer write keys get 401; put each back with `spillway write-key create TENANT --source "
         "ROUTE --secret-file FILE`",
-        "erasures and suppressions are undone, and revoked tokens and write keys work again; "
+        "erasures, suppressions and revocations of tokens and write keys are undone; "
         "repeat them before you resume the deliveries",
         "changes to destinations, routes, customers' settings and the files in "
         f"{backup.layout.config} are undone, and usage is not counted",

@@ -4,13 +4,15 @@ in."""
 from __future__ import annotations
 
 import hashlib
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 from spillway.broker.core import directory as d
 from spillway.broker.core.access import ADMIN, LEASE, MANAGE, PRODUCE, READ, RESEND, Scope, Token
-from spillway.broker.errors import ConfigError, Unauthenticated
+from spillway.broker.core.queue_names import encode_destination, encode_subject
+from spillway.broker.errors import ConfigError, Unauthenticated, Unavailable
 from spillway.broker.services.rpc.principal import (
     AdminFile,
     Authenticator,
@@ -19,6 +21,7 @@ from spillway.broker.services.rpc.principal import (
     make_token,
     subject_of,
 )
+from spillway.contract.restore_pause import RestorePause
 
 from tests.golden import golden
 
@@ -84,6 +87,30 @@ def test_a_token_has_256_random_bits_and_is_stored_as_its_sha_256() -> None:
         assert len(secret) == 43 and digest == hashlib.sha256(
             secret.encode()
         ).digest() == digest_of(secret)
+
+
+@pytest.mark.parametrize("later_reason", [None, "maintenance"])
+async def test_stored_tokens_wait_while_a_restore_keeps_a_destination_paused(
+    tmp_path: Path, later_reason: str | None
+) -> None:
+    """They may have been revoked after the backup. The admin's file is not part of that."""
+    (tmp_path / "admin").write_text(ADMIN_TOKEN)
+    world = World(AdminFile(str(tmp_path / "admin")))
+    _, text = world.add()
+
+    def pause(subject: Any, reason: str | None) -> None:
+        command = d.SetOperatorStop("n", 1, subject, reason or "", reason is not None)
+        world.directory.apply(2, d.encode_command([command]))
+
+    restored = RestorePause(datetime.fromtimestamp(NOW, UTC)).reason
+    pause(encode_subject("d", "tenant"), restored)
+    pause(encode_destination("d"), restored)
+    with pytest.raises(Unavailable, match="spillway cluster resume"):
+        await world.authenticator.identify(Context(f"Bearer {text}"))
+    await world.refused(f"Bearer {text}x")
+    await world.authenticator.identify(Context(f"Bearer {ADMIN_TOKEN}"))
+    pause(encode_destination("d"), later_reason)
+    await world.authenticator.identify(Context(f"Bearer {text}"))
 
 
 async def test_a_stored_token_lets_in_with_its_scopes_and_limits() -> None:
