@@ -8980,7 +8980,9 @@ type TenantPlace struct {
 	// For an additional endpoint: the stored `hash_key` of its tenant.
 	OwnerHashKey string `protobuf:"bytes,6,opt,name=owner_hash_key,json=ownerHashKey,proto3" json:"owner_hash_key,omitempty"`
 	// What happens to the tenant's endpoint, beside the change of its fields.
-	Step          EndpointStep `protobuf:"varint,7,opt,name=step,proto3,enum=spillway.v1.EndpointStep" json:"step,omitempty"`
+	Step EndpointStep `protobuf:"varint,7,opt,name=step,proto3,enum=spillway.v1.EndpointStep" json:"step,omitempty"`
+	// The external id that the tenant gets if the change brings its first AWS role.
+	ExternalId    string `protobuf:"bytes,8,opt,name=external_id,json=externalId,proto3" json:"external_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -9062,6 +9064,13 @@ func (x *TenantPlace) GetStep() EndpointStep {
 		return x.Step
 	}
 	return EndpointStep_ENDPOINT_STEP_UNSPECIFIED
+}
+
+func (x *TenantPlace) GetExternalId() string {
+	if x != nil {
+		return x.ExternalId
+	}
+	return ""
 }
 
 // Request of CreateEndpoint.
@@ -12012,7 +12021,7 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\x0edelete_waiting\x18\v \x01(\bR\rdeleteWaiting\x12\x14\n" +
 	"\x05drain\x18\f \x01(\bR\x05drain\x12\x1b\n" +
 	"\tfrom_file\x18\r \x01(\bR\bfromFile\x120\n" +
-	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xdc\x02\n" +
+	"\x06places\x18\x0f \x03(\v2\x18.spillway.v1.TenantPlaceR\x06places\"\xfd\x02\n" +
 	"\vTenantPlace\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x14\n" +
 	"\x05field\x18\x02 \x01(\tR\x05field\x12\x1d\n" +
@@ -12021,7 +12030,9 @@ const file_spillway_v1_admin_service_proto_rawDesc = "" +
 	"\arefused\x18\x04 \x03(\v2%.spillway.v1.TenantPlace.RefusedEntryR\arefused\x12$\n" +
 	"\x0ebacklog_end_ms\x18\x05 \x01(\x04R\fbacklogEndMs\x12$\n" +
 	"\x0eowner_hash_key\x18\x06 \x01(\tR\fownerHashKey\x12-\n" +
-	"\x04step\x18\a \x01(\x0e2\x19.spillway.v1.EndpointStepR\x04step\x1a:\n" +
+	"\x04step\x18\a \x01(\x0e2\x19.spillway.v1.EndpointStepR\x04step\x12\x1f\n" +
+	"\vexternal_id\x18\b \x01(\tR\n" +
+	"externalId\x1a:\n" +
 	"\fRefusedEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xee\x01\n" +

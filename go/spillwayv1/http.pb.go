@@ -1010,8 +1010,8 @@ type AwsLogin struct {
 	Region string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
 	// The IAM role to assume. If empty, dispatchers sign with their own credentials.
 	RoleArn string `protobuf:"bytes,3,opt,name=role_arn,json=roleArn,proto3" json:"role_arn,omitempty"`
-	// Output only: what the role's trust policy must require as `sts:ExternalId`. Nodes derive it from
-	// the cluster, the destination and the tenant, and replace any value in a request.
+	// Output only: what the role's trust policy must require as `sts:ExternalId`. Nodes draw it at
+	// random, keep it as long as there is a role, and replace any value in a request.
 	ExternalId    string `protobuf:"bytes,4,opt,name=external_id,json=externalId,proto3" json:"external_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

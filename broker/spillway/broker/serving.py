@@ -189,11 +189,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
 
     store = TenantStore(node.context, meta_leader, shards, node.settings)
     tenants = TenantHandlers(meta_leader, shards)
-    sealer = Sealer(
-        node.context.config.seal_public_key,
-        node.meta.require,
-        AwsRoles(lambda: node.meta.directory, node.context.config.aws_principal),
-    )
+    sealer = _sealer_of(node, dry_run=False)
 
     trials = FilterTrials(node.context, shards, node.links)
     hidden_users = HiddenUsers(node.meta, shards, node.settings)
@@ -339,7 +335,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         ),
         DryRun(
             meta_leader,
-            sealer,
+            _sealer_of(node, dry_run=True),
             node.context.config.payload_bytes_max,
             node.mapping_checks,
             warnings,
@@ -412,3 +408,9 @@ def _leaders(node: Node, peer: bool) -> tuple[MetaLeader, ShardLeaders]:
         MetaLeader(node.meta, node.leaders, node.links, peer),
         ShardLeaders(node.context, node.shards, node.leaders, node.links, peer),
     )
+
+
+def _sealer_of(node: Node, *, dry_run: bool) -> Sealer:
+    config = node.context.config
+    roles = AwsRoles(lambda: node.meta.directory, config.aws_principal, dry_run=dry_run)
+    return Sealer(config.seal_public_key, node.meta.require, roles)

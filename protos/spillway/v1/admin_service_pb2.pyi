@@ -5183,6 +5183,7 @@ class TenantPlace(_message.Message):
     BACKLOG_END_MS_FIELD_NUMBER: _builtins.int
     OWNER_HASH_KEY_FIELD_NUMBER: _builtins.int
     STEP_FIELD_NUMBER: _builtins.int
+    EXTERNAL_ID_FIELD_NUMBER: _builtins.int
     destination: _builtins.str
     """The name of a destination, or the source of a route."""
     field: _builtins.str
@@ -5197,6 +5198,8 @@ class TenantPlace(_message.Message):
     """For an additional endpoint: the stored `hash_key` of its tenant."""
     step: Global___EndpointStep.ValueType
     """What happens to the tenant's endpoint, beside the change of its fields."""
+    external_id: _builtins.str
+    """The external id that the tenant gets if the change brings its first AWS role."""
     @_builtins.property
     def refused(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Subscriptions that cannot be created or changed, each with the reason."""
@@ -5211,10 +5214,11 @@ class TenantPlace(_message.Message):
         backlog_end_ms: _builtins.int = ...,
         owner_hash_key: _builtins.str = ...,
         step: Global___EndpointStep.ValueType = ...,
+        external_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "field", b"field", "owner_hash_key", b"owner_hash_key", "refused", b"refused", "step", b"step"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backlog_end_ms", b"backlog_end_ms", "checked_at", b"checked_at", "destination", b"destination", "external_id", b"external_id", "field", b"field", "owner_hash_key", b"owner_hash_key", "refused", b"refused", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

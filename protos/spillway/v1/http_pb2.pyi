@@ -694,8 +694,8 @@ class AwsLogin(_message.Message):
     role_arn: _builtins.str
     """The IAM role to assume. If empty, dispatchers sign with their own credentials."""
     external_id: _builtins.str
-    """Output only: what the role's trust policy must require as `sts:ExternalId`. Nodes derive it from
-    the cluster, the destination and the tenant, and replace any value in a request.
+    """Output only: what the role's trust policy must require as `sts:ExternalId`. Nodes draw it at
+    random, keep it as long as there is a role, and replace any value in a request.
     """
     def __init__(
         self,

@@ -187,18 +187,17 @@ async def test_a_role_serves_only_the_tenant_that_it_trusts(site, client, tmp_pa
         f'http.aws = {{service = "sqs", region = "{REGION}", role_arn = "{role_arn("acme")}"}}\n'
     )
 
-    async def apply(*words):
+    async def apply():
         assert (
             await asyncio.to_thread(
                 main.main,
-                ["tenant", "apply", "roles", "-f", str(file), *words, "--address", *site.addresses],
+                ["tenant", "apply", "roles", "-f", str(file), "--address", *site.addresses],
             )
             == 0
         )
         return "".join(capsys.readouterr())
 
-    site.aws.create_role("acme", re.search(r"trust policy: (\{.*\})", await apply("--dry-run"))[1])
-    await apply()
+    site.aws.create_role("acme", re.search(r"trust policy: (\{.*\})", await apply())[1])
     assert "trust policy" not in await apply()
 
     login = (await client.admin.get_tenant("roles", "acme")).http.aws

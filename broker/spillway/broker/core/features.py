@@ -171,6 +171,7 @@ CUSTOMER_ERASURES = 9  # older nodes would ignore `by_customer`, and erase in on
 ARCHIVES = 9  # the meta group's command `PutArchive`, and its rows
 # `must_not_exist`, and the steps of endpoints, which older leaders would ignore.
 ENDPOINT_STEPS = 9
+RANDOM_EXTERNAL_IDS = 9  # older leaders would replace the external id of an AWS role
 CUSTOMER_CHOICES = 9  # rows of tenant settings of version 4
 SEARCHES = 5  # older leaders do not know SearchMessages
 

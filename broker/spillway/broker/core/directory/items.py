@@ -360,9 +360,8 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fiel
     def origin(self) -> str:
         """The id that the cluster had before any restore.
 
-        `services.admin.convert.aws_roles` derives external ids from it, which customers have put
-        into their trust policies. If a restore changed it, the derived ids would no longer match
-        those.
+        `services.admin.convert.aws_roles` derives external ids from it below feature level 9.
+        Customers have put those into their trust policies, so a restore must not change it.
         """
         return self.former[-1] if self.former else self.cluster_id
 

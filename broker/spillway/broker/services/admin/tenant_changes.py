@@ -124,6 +124,7 @@ class TenantChanges:
                     place.refused,
                     backlog_end_ms=count("places", place.backlog_end_ms, TIME_MS_MAX),
                     owner_hash_key=place.owner_hash_key,
+                    external_id=place.external_id,
                     step=place.step,
                 )
             )

@@ -17,6 +17,7 @@ from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.runtime.validation.mapping_checks import Check, MappingChecks
+from spillway.broker.services.admin.convert.aws_roles import new_external_id
 from spillway.broker.services.admin.convert.changed_tenant import (
     TenantEdit,
     described,
@@ -42,6 +43,9 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.http.rotation import new_signing_secret
 from spillway.v1 import admin_service_pb2 as pb
+
+# The external ids that one request draws, by destination and tenant.
+_NewIds = defaultdict[tuple[str, str], str]
 
 
 class TenantWriter:
@@ -96,6 +100,8 @@ class TenantWriter:
             ]
         if not self._shards.peer:
             items = [await self._with_owner_key(item) for item in items]
+            new_ids: _NewIds = defaultdict(partial(new_external_id, dry_run=validate_only))
+            items = [await self._with_external_id(item, new_ids) for item in items]
 
         def describe(i: int, rows: RowChange) -> None:
             changes[i] = described(items[i], paths, *rows, request.as_customer, self._sealer.roles)
@@ -146,6 +152,7 @@ class TenantWriter:
                         refused=item.refused,
                         backlog_end_ms=item.backlog_end_ms,
                         owner_hash_key=item.owner_hash_key,
+                        external_id=item.external_id,
                         step=item.step,
                     )
                     for item in (items[i] for i in positions)
@@ -196,6 +203,17 @@ class TenantWriter:
         request = pb.GetTenantRequest(destination=item.place.name, tenant=owner)
         stored = await self._tenants.stored(request)
         return item._replace(owner_hash_key=stored.tenant.http.hash_key)
+
+    async def _with_external_id(self, item: TenantEdit, new_ids: _NewIds) -> TenantEdit:
+        """Adds the external id for a first AWS role. A customer's endpoints may share a role, so
+        `acme#2` gets the id that `acme` has, or gets in the same request."""
+        if not (item.given.http.aws.role_arn and isinstance(item.place, Destination)):
+            return item
+        stored_id = ""
+        if (owner := owner_of(item.place.policy, item.given.name)) != item.given.name:
+            request = pb.GetTenantRequest(destination=item.place.name, tenant=owner)
+            stored_id = (await self._tenants.stored(request)).tenant.http.aws.external_id
+        return item._replace(external_id=stored_id or new_ids[item.place.name, owner])
 
     async def _check_mappings(self, items: list[TenantEdit], rows: list[RowChange]) -> None:
         """Raises RequestError if the new row of a tenant has a wrong mapping. A patch may have only

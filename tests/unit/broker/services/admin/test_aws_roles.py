@@ -6,6 +6,7 @@ import json
 
 import pytest
 from spillway.broker.core import directory as d
+from spillway.broker.core import features
 from spillway.broker.core.directory.items import FORMER_IDS_MAX
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
 from spillway.contract.http.guard import says
@@ -60,11 +61,11 @@ async def stored(world, name="t"):
 
 def id_in(directory, *owner):
     http = Endpoint(aws=ROLE)
-    AwsRoles(lambda: directory).assign(Owner(*owner), http)
+    AwsRoles(lambda: directory).assign(Owner(*owner), http, Endpoint(), "")
     return http.aws.external_id
 
 
-def test_ids_differ_by_cluster_destination_and_tenant_and_never_change():
+def test_during_an_upgrade_ids_are_those_that_older_leaders_derive():
     """Customers have them in their trust policies, so they also outlast any number of restores."""
     one, other = d.Directory(), d.Directory()
     one.identity, other.identity = d.Identity("one", 1), d.Identity("other", 1)
@@ -84,6 +85,45 @@ def test_ids_differ_by_cluster_destination_and_tenant_and_never_change():
         assert one.identity.former[0] == before.cluster_id and len(one.identity.former) == min(
             number + 1, FORMER_IDS_MAX
         )
+
+
+async def test_an_id_outlasts_the_upgrade_but_not_its_owner(world):
+    """Whoever gets the name of a deleted tenant or destination cannot assume its role."""
+    directory = world.node.meta.directory
+
+    async def ids(role):
+        await patch(world, customer=False, aws=role)
+        made = await lend(world, aws=role)
+        return (await stored(world)).aws.external_id, made.destination.http.aws.external_id
+
+    directory.level = features.RANDOM_EXTERNAL_IDS - 1
+    seen = [*await ids(ROLE)]
+    assert seen == [id_in(directory, "d", "t"), id_in(directory, "d")]
+    directory.level = features.RANDOM_EXTERNAL_IDS
+    assert [*await ids(OTHER)] == seen
+    for _ in range(2):
+        deletion = pb.DeleteTenantsRequest(destination="d", tenants=["t"], remove=["http"])
+        await world.admin("DeleteTenants", deletion)
+        await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name="d"))
+        again = pb.CreateDestinationRequest(destination={"name": "d", "http": {"url": SQS}})
+        await world.admin("CreateDestination", again)
+        seen += await ids(ROLE)
+    assert len(set(seen)) == 6
+
+
+async def test_a_dry_run_shows_no_id_that_the_change_would_not_store(world):
+    tenants = [{"name": name, "http": {"url": OWN, "aws": ROLE}} for name in ("t#2", "t")]
+    request = pb.PatchTenantsRequest(destination="d", tenants=tenants, validate_only=True)
+    tried = await world.admin(
+        "ValidateDefinitions",
+        pb.ValidateDefinitionsRequest(destinations=[{"name": "e", "http": tenants[0]["http"]}]),
+    )
+    for result in (*(await world.admin("PatchTenants", request)).changes, *tried.verdicts):
+        assert '"ID_CHOSEN_WHEN_APPLIED"' in result.warnings[0]
+    request.validate_only = False
+    await world.admin("PatchTenants", request)
+    (shared,) = {(await stored(world, name)).aws.external_id for name in ("t", "t#2")}
+    assert shared.startswith("spillway-")
 
 
 async def test_nobody_can_set_an_id(world):

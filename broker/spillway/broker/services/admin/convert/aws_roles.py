@@ -1,17 +1,18 @@
 """Chooses the external ids of AWS roles, and writes the trust policies that require them.
 
-An id is derived from the cluster, the destination and the tenant, and nobody can set it. So whoever
-names another's role sends an id that the role does not accept (the confused deputy problem). The
-destination is part of the hash because a token may be limited to one, and the cluster because two
-may share their dispatchers' AWS identity.
+An id is random, and nobody can set it. So whoever names another's role sends an id that the role
+does not accept (the confused deputy problem), even under the name of a deleted tenant or
+destination. Customers have the id in their trust policies, so it stays as long as there is a role.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+import secrets
 from collections.abc import Callable
 
+from spillway.broker.core import features
 from spillway.broker.core.directory import Directory
 from spillway.broker.core.policy import owner_of
 from spillway.broker.errors import Unavailable
@@ -26,22 +27,49 @@ _UNKNOWN_IDENTITY = "ARN_OF_THE_DISPATCHERS"
 _ID_SEPARATOR = "\0"
 
 
+def new_external_id(*, dry_run: bool) -> str:
+    """Returns a random id. A dry run gets a placeholder, as the real change draws another id."""
+    return "ID_CHOSEN_WHEN_APPLIED" if dry_run else f"spillway-{secrets.token_hex(16)}"
+
+
 class AwsRoles:
     """Knows what the roles of one cluster must trust."""
 
-    def __init__(self, directory: Callable[[], Directory], dispatcher_identity: str = "") -> None:
+    def __init__(
+        self,
+        directory: Callable[[], Directory],
+        dispatcher_identity: str = "",
+        *,
+        dry_run: bool = False,
+    ) -> None:
         """`dispatcher_identity` is who the dispatchers are at AWS, from the node's settings."""
         self._directory = directory
         self._dispatcher_identity = dispatcher_identity or _UNKNOWN_IDENTITY
+        self._dry_run = dry_run
 
-    def assign(self, owner: Owner, http: Endpoint | HttpTarget) -> None:
+    def assign(
+        self, owner: Owner, http: Endpoint | HttpTarget, before: Endpoint | HttpTarget, spare: str
+    ) -> None:
         """Replaces the external id in an HTTP target or endpoint. `owner` names its destination
-        and, for an endpoint, its tenant. Raises Unavailable while the cluster has no identity."""
+        and, for an endpoint, its tenant. If `before` has no id, it gets `spare`, or else a new one.
+        Raises Unavailable while the cluster has no identity."""
         if not http.aws.role_arn:
             # Assigning even an empty text would create `aws` in a message that has none.
             if http.aws.external_id:
                 http.aws.external_id = ""
             return
+        # Dispatchers send the stored id when they assume the role. No check refuses an id in a
+        # request, so only this assignment keeps a customer from using another's.
+        if before.aws.external_id:
+            http.aws.external_id = before.aws.external_id
+        elif self._directory().level >= features.RANDOM_EXTERNAL_IDS:
+            http.aws.external_id = spare or new_external_id(dry_run=self._dry_run)
+        else:
+            http.aws.external_id = self._derived(owner)
+
+    def _derived(self, owner: Owner) -> str:
+        """Returns the id that older leaders compute from the names, and put in the place of any
+        other."""
         directory = self._directory()
         if directory.identity is None:
             raise Unavailable(
@@ -54,18 +82,12 @@ class AwsRoles:
         ):
             # A customer's endpoints may share a role, so `acme#2` gets the id of `acme`.
             owner = owner._replace(tenant=owner_of(destination.policy, owner.tenant))
-        # Customers have these ids in their trust policies, so this may never change. `origin` is
-        # the cluster's id from before any restore, so a restore keeps them, too.
         names = (
             directory.identity.origin,
             owner.destination,
             *(() if owner.tenant is None else (owner.tenant,)),
         )
-        # Dispatchers send the stored id when they assume the role. No check refuses an id in a
-        # request, so only this assignment keeps a customer from using another's.
-        http.aws.external_id = (
-            "spillway-" + hashlib.sha256(_ID_SEPARATOR.join(names).encode()).hexdigest()[:32]
-        )
+        return "spillway-" + hashlib.sha256(_ID_SEPARATOR.join(names).encode()).hexdigest()[:32]
 
     def advice(
         self, field: str, http: Endpoint | HttpTarget, before: Endpoint | HttpTarget

@@ -117,6 +117,8 @@ class TenantEdit(NamedTuple):
     backlog_end_ms: int = 0
     # For an additional endpoint with field rules: the stored key of its tenant.
     owner_hash_key: str = ""
+    # This becomes the external id if the change brings the tenant's first AWS role.
+    external_id: str = ""
     # What happens to the endpoint, if the change comes with one of a subscription.
     step: pb.EndpointStep.ValueType = pb.ENDPOINT_STEP_UNSPECIFIED
 
@@ -170,7 +172,9 @@ def stored_settings(
         new = _after_step(item, new)
     if new is None:
         return None
-    new = sealer.tenant(item.field, owner, new, old, public_values(needs_of(place)))
+    new = sealer.tenant(
+        item.field, owner, new, old, public_values(needs_of(place)), item.external_id
+    )
     return _guarded(target, new)
 
 

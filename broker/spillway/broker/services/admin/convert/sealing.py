@@ -106,14 +106,15 @@ class Sealer:
         wanted: TenantSettings,
         before: TenantSettings | None,
         public: Collection[str] = (),
+        external_id: str = "",
     ) -> TenantSettings:
         """Returns a tenant's settings as they are stored in the place of `before`. The `public`
-        values stay in clear. Raises as `_stored`."""
+        values stay in clear, and a first AWS role gets `external_id`. Raises as `_stored`."""
         if not wanted.endpoint:
             return wanted
         old = Endpoint.FromString(b"" if before is None else before.endpoint)
         http = self._stored(
-            f"{field}.http", owner, Endpoint.FromString(wanted.endpoint), old, public
+            f"{field}.http", owner, Endpoint.FromString(wanted.endpoint), old, public, external_id
         )
         return replace(wanted, endpoint=http.SerializeToString(deterministic=True))
 
@@ -139,7 +140,13 @@ class Sealer:
         return tenant
 
     def _stored(
-        self, field: str, owner: Owner, http: H, before: H, public: Collection[str] = ()
+        self,
+        field: str,
+        owner: Owner,
+        http: H,
+        before: H,
+        public: Collection[str] = (),
+        external_id: str = "",
     ) -> H:
         """Returns a checked target or endpoint as it is stored in the place of `before`. Raises
         RequestError, or Unavailable during an upgrade: with a key, no secret is ever stored in
@@ -152,7 +159,7 @@ class Sealer:
         keep_ends(http, before)
         # This overwrites any external id in the request, with which a caller could use another's
         # AWS role.
-        self.roles.assign(owner, http)
+        self.roles.assign(owner, http, before, external_id)
         if has_plain_secret(http):
             self._require(
                 PLAIN_LEVEL, f"{field}.signing_secrets: plain secrets cannot be stored yet: "
