@@ -51,6 +51,7 @@ def test_from_kafka(tmp_path):
         token_secret(objects, "ingest"): [
             "produce track",
             "read track",
+            "read kafka.*",
             f"produce {overflow}",
             f"lease {overflow}",
             f"admin {overflow}",

@@ -50,12 +50,12 @@ stopSeconds: 30
 tokenSecret: {{ include "spillway.programTokenSecret" (list . "ingest" $i.tokenSecret) | toJson }}
 {{- end }}
 
-{{/* The scopes of its token, as JSON. `read` lets it notice a mistyped target, and learn the dedup window. */}}
+{{/* The scopes of its token, as JSON. `read` lets it notice a mistyped target and an overflow that it would strand, and learn the dedup window. */}}
 {{- define "spillway.ingestScopes" -}}
 {{- $i := include "spillway.ingestValues" . | fromJson }}
 {{- $scopes := list }}
 {{- with $i.to }}
-{{- $scopes = list (dict "action" "produce" "destinations" .) (dict "action" "read" "destinations" .) }}
+{{- $scopes = list (dict "action" "produce" "destinations" .) (dict "action" "read" "destinations" .) (dict "action" "read" "destinations" "kafka.*") }}
 {{- range list "produce" "lease" "admin" }}
 {{- $scopes = append $scopes (dict "action" . "destinations" (printf "kafka.%s.%s" $i.group $i.to)) }}
 {{- end }}

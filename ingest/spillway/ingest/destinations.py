@@ -2,7 +2,8 @@
 
 The *target*, which `--to` names, must exist. The *overflow* buffers the records that the target
 refuses for now. This module names and creates it, and refuses one whose policy could lose or
-reorder records. It also finds out for how long the target recognises repeated records.
+reorder records. Its name depends on `--group` and `--to`, so a change of those is refused while the
+old overflow has records. This module also finds out for how long the target recognises repeats.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ from spillway.client.errors import (
     InvalidArgument,
     NotFound,
     PermissionDenied,
+    Unavailable,
 )
 from spillway.client.model import Destination
 from spillway.client.policy import DeliveryPolicy, NackPolicy
 from spillway.contract.dedup import event_window
-from spillway.contract.hashing import OVERFLOW_PREFIX
+from spillway.contract.hashing import OVERFLOW_PREFIX, is_overflow_name
 from spillway.contract.limits import EVENT_DEDUP_MS
 from spillway.contract.text import arguments
 
@@ -35,8 +37,8 @@ def overflow_of(group: str, target: str) -> str:
 
 
 async def prepare(admin: Admin, target: str, overflow: str) -> None:
-    """Creates the overflow if it is missing. Raises SpillwayError if the target is missing, or the
-    overflow would lose or reorder."""
+    """Creates the overflow if it is missing. Raises SpillwayError if the target is missing, the
+    overflow would lose or reorder, or another would be left with its records."""
     try:
         await _window_or_targets(admin, target)
     except NotFound:
@@ -45,6 +47,7 @@ async def prepare(admin: Admin, target: str, overflow: str) -> None:
         ) from None
     except PermissionDenied:
         pass  # reading a route takes scopes for all its targets, which producing does not
+    await _check_none_stranded(admin, target, overflow)
     try:
         found = await admin.get_destination(overflow)
     except NotFound:
@@ -75,6 +78,40 @@ async def prepare(admin: Admin, target: str, overflow: str) -> None:
             "the overflow destination must keep every record, in order; remove "
             f"{', '.join(settings)} from its policy",
         )
+
+
+async def _check_none_stranded(admin: Admin, target: str, overflow: str) -> None:
+    """Raises InvalidArgument if another overflow has records that this importer may have left under
+    other flags. Nothing would forward them, and later records would overtake them."""
+    overflows = {
+        report.name: report.stats
+        async for report in admin.list_destination_stats(f"{OVERFLOW_PREFIX}*")
+        if is_overflow_name(report.name)
+    }
+    own = overflows.pop(overflow, None)
+    # Otherwise two importers that both have records waiting would keep each other from starting.
+    if own is not None and own.messages:
+        return
+    for name, stats in overflows.items():
+        shares_flag = name.startswith(overflow.removesuffix(target)) or name.endswith(f".{target}")
+        if own is None:
+            # In a rolling update, the process with the old flags is still the consumer.
+            is_suspect = shares_flag or not stats.consumers
+            way_on = f"run `spillway destination apply {arguments(overflow)}`"
+        else:
+            is_suspect = shares_flag and not stats.consumers
+            way_on = f"start that one first, or run `spillway pause {arguments(name)}`"
+        if not is_suspect or stats.paused:
+            continue
+        if stats.messages:
+            raise InvalidArgument(
+                name,
+                f"this overflow still has records ({stats.messages}), which only an importer with "
+                "its --group and --to forwards. If you have changed those flags, run with the old "
+                f"ones until it is empty. If it belongs to another importer, {way_on}",
+            )
+        if stats.shards_missing and own is None:
+            raise Unavailable(f"some shards cannot say whether {name} still has records")
 
 
 async def dedup_seconds(admin: Admin, target: str) -> float:

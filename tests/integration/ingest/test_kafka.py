@@ -30,7 +30,7 @@ from spillway.client import (
 )
 from spillway.client.errors import DestinationNotFound, InvalidArgument
 from spillway.ingest import metrics
-from spillway.ingest.destinations import dedup_seconds, prepare
+from spillway.ingest.destinations import dedup_seconds, overflow_of, prepare
 from spillway.ingest.forwarder import Forwarder
 from spillway.ingest.kafka import Reader, fetch
 from spillway.ingest.kafka_settings import KafkaSettings
@@ -459,6 +459,7 @@ async def test_nothing_is_sent_after_an_outage_that_outlasts_its_lease(client, n
             await asyncio.to_thread(node.start)
     assert not await sender.to_target([rules.restored("t/0/2/0", "", "ada", b"last", {})])
     assert [one.payload for one in await take(client, "after", 2)] == [b"first", b"last"]
+    await client.admin.pause("kafka.g.after")  # Or its record stops later importers.
 
 
 def test_a_record_is_gone_with_its_topic_or_partition(kafka: MockKafka) -> None:
@@ -469,6 +470,36 @@ def test_a_record_is_gone_with_its_topic_or_partition(kafka: MockKafka) -> None:
     assert fetch(settings, Place("t", 0, 0)) is not None
     assert fetch(settings, Place("deleted", 0, 0)) is None
     assert fetch(settings, Place("t", 4, 0)) is None
+
+
+async def test_other_flags_are_refused_while_the_old_overflow_has_records(client: Client) -> None:
+    """That includes a return to earlier flags. Importers that run side by side can start."""
+    admin, old = client.admin, "kafka.one.old"
+
+    async def start(group: str, target: str) -> None:
+        await prepare(admin, target, overflow_of(group, target))
+
+    for target in ("earlier", "old", "new"):
+        await admin.create_destination(target)
+    await start("one", "earlier")
+    await start("one", "old")
+    async with client.producer() as producer:
+        await producer.send(old, b"1", tenant="acme", key="ada")
+        for flags in (("two", "old"), ("one", "new"), ("two", "new"), ("one", "earlier")):
+            with pytest.raises(InvalidArgument, match=f"{old}: this overflow still has records"):
+                await start(*flags)
+        async with client.consumer(old):
+            await until(has(client, old, consumers=1))
+            with pytest.raises(InvalidArgument, match=r"destination apply kafka\.two\.old"):
+                await start("two", "old")
+            await start("one", "earlier")
+            await start("two", "new")
+        await producer.send("kafka.one.earlier", b"1", tenant="acme", key="ada")
+    for target in ("earlier", "old"):
+        await start("one", target)
+    for target in ("earlier", "old"):
+        await take(client, overflow_of("one", target), 1)
+    await start("two", "old")
 
 
 async def test_destinations_are_checked_first(client: Client) -> None:
