@@ -1674,8 +1674,8 @@ type HttpTarget struct {
 	// loaders load nothing for such a warehouse.
 	WarehouseRoutes []string `protobuf:"bytes,34,rep,name=warehouse_routes,json=warehouseRoutes,proto3" json:"warehouse_routes,omitempty"`
 	// For a warehouse: a filter like that of a route's target, which customers can neither read nor
-	// change. If empty, the warehouse leaves out the events that the route's filters keep from all
-	// targets that customers can connect.
+	// change. The warehouse also leaves out the events that the route's filters keep from all targets
+	// that customers can connect, unless this is exactly "true".
 	WarehouseFilter string `protobuf:"bytes,35,opt,name=warehouse_filter,json=warehouseFilter,proto3" json:"warehouse_filter,omitempty"`
 	// For a warehouse: how many tables of events each tenant may have, up to 4,000. 0 means 1,000.
 	// The names in a tenant's tracking plan always get a table, and places are kept for them. Since

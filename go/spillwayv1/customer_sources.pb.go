@@ -104,7 +104,10 @@ type AddSourcesRequest struct {
 	Customer string `protobuf:"bytes,1,opt,name=customer,proto3" json:"customer,omitempty"`
 	// 1 to 1000 names, each of up to 64 lower-case letters, digits, '-' and '_'. Those that the
 	// customer has already are skipped. A customer can have 2000, including removed ones.
-	Names         []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	Names []string `protobuf:"bytes,2,rep,name=names,proto3" json:"names,omitempty"`
+	// Also gives the named sources that exist already what a new one takes from the first: its
+	// suppressions, tracking plan, filters, rules and limits. Not for portal links. Since 0.9.0.
+	Inherit       bool `protobuf:"varint,3,opt,name=inherit,proto3" json:"inherit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -151,6 +154,13 @@ func (x *AddSourcesRequest) GetNames() []string {
 		return x.Names
 	}
 	return nil
+}
+
+func (x *AddSourcesRequest) GetInherit() bool {
+	if x != nil {
+		return x.Inherit
+	}
+	return false
 }
 
 // Response of AddSources.
@@ -401,10 +411,11 @@ const file_spillway_v1_customer_sources_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12*\n" +
 	"\x11added_by_customer\x18\x03 \x01(\bR\x0faddedByCustomer\x12\x18\n" +
-	"\aremoved\x18\x04 \x01(\bR\aremoved\"E\n" +
+	"\aremoved\x18\x04 \x01(\bR\aremoved\"_\n" +
 	"\x11AddSourcesRequest\x12\x1a\n" +
 	"\bcustomer\x18\x01 \x01(\tR\bcustomer\x12\x14\n" +
-	"\x05names\x18\x02 \x03(\tR\x05names\"*\n" +
+	"\x05names\x18\x02 \x03(\tR\x05names\x12\x18\n" +
+	"\ainherit\x18\x03 \x01(\bR\ainherit\"*\n" +
 	"\x12AddSourcesResponse\x12\x14\n" +
 	"\x05added\x18\x01 \x03(\tR\x05added\"E\n" +
 	"\x13RemoveSourceRequest\x12\x1a\n" +

@@ -312,7 +312,8 @@ type EraseRequest struct {
 	Keys []string `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Erases all of the tenant's messages, its additional endpoints, its settings and its
 	// suppressions. Loaders first apply its users' erasures to its warehouses, which may take five
-	// minutes, and afterwards delete the tables that the hub hosts.
+	// minutes, and afterwards delete the tables that the hub hosts. If only one of a customer's
+	// several sources is erased, its suppressions stay.
 	WholeTenant bool `protobuf:"varint,3,opt,name=whole_tenant,json=wholeTenant,proto3" json:"whole_tenant,omitempty"`
 	// Also drops all future messages. Their producers are told that they are stored. If false, an
 	// earlier suppression stays. Without `one_source`, it also covers the sources that the customer

@@ -196,6 +196,7 @@ def _erasing() -> bytes:
             x.Redact(b"t", order, [(b"d\0t", b"2", b"3")]),
             x.Unlog(b"t", order, logged),
             x.Unblock(b"t", [order]),
+            x.UnblockSource(b"t", [order]),
             x.Finish(b"t", [(order, 5, x.no_counts())]),
             x.Lift(b"t", [order.digest]),
         ]

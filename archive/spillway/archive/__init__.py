@@ -12,6 +12,7 @@ scrubber.py      decides when an archiver scrubs, and reports the result to the 
 scrub_lease.py   lets one scrub at a time change the archive
 scrub.py         removes erased and expired events, and finds damaged objects
 merging.py       reads a time span in order, each event once
+links.py         finds a user's other ids, for an erasure
 bookmark.py      stores the progress of a replay
 erasures.py      the archive's own list of erasures
 objects.py       the layout of the store, and the writing and reading of its objects

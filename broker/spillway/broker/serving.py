@@ -38,6 +38,7 @@ from spillway.broker.services.admin.service import AdminService
 from spillway.broker.services.admin.signing_secrets import SigningSecrets
 from spillway.broker.services.admin.source_limits import SourceLimits
 from spillway.broker.services.admin.source_lists import SourceLists
+from spillway.broker.services.admin.source_rules import SourceRules
 from spillway.broker.services.admin.source_suppressions import SourceSuppressions
 from spillway.broker.services.admin.sources import SourceHandlers
 from spillway.broker.services.admin.stuck_queues import StuckQueueHandlers
@@ -207,7 +208,11 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         now_ms,
         node.context.sent_names.fields,
     )
-    writer = TenantWriter(meta_leader, shards, store, tenants, sealer, node.mapping_checks)
+    source_lists = SourceLists(meta_leader, shards, store)
+    source_rules = SourceRules(source_lists, tenants)
+    writer = TenantWriter(
+        meta_leader, shards, store, tenants, sealer, node.mapping_checks, source_rules
+    )
     backlogs = BacklogChanges(node.meta, trials)
     subscriptions = SubscriptionChanges(meta_leader, shards, store, tenants, writer, backlogs)
     changes = TenantChanges(meta_leader, shards, store, writer, subscriptions, backlogs, warnings)
@@ -229,7 +234,6 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
     warehouses = MissedWarehouses(node.context, node.meta, node.settings, syncs.last_syncs)
     missed = MissedTargets(node.context, node.meta, node.settings, warehouses)
     search = MessageIdSearch(node.context, meta_leader, shards, explain, missed)
-    source_lists = SourceLists(meta_leader, shards, store)
     suppressions = SourceSuppressions(node.context, node.erasure_steps)
     erasures = ErasureHandlers(
         node.context,
@@ -242,6 +246,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         suppressions,
     )
     overview = TenantOverview(node.meta, shards, explain, breakers, hidden_users, now_ms)
+    plans = PlanHandlers(node.context, meta_leader, shards, store, node.settings, node.plan_checks)
+    usage = UsageHandler(meta_leader, shards, node.context)
     source_limits = SourceLimits(
         node.meta,
         shards,
@@ -249,6 +255,8 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         changes.PatchTenants,
         overview.DescribeTenant,
         erasures.GetErasures,
+        usage.GetUsage,
+        plans,
         now_ms,
     )
     routes = RouteHandlers(
@@ -288,7 +296,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         TopTenants(meta_leader, shards),
         WatermarkHandler(meta_leader, shards, now_ms),
         counts,
-        UsageHandler(meta_leader, shards, node.context),
+        usage,
         BreakerHandlers(meta_leader, shards, breakers, now_ms),
         routes,
         LiveEvents(node.context, node.meta, shards, node.settings),
@@ -310,7 +318,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         attempts,
         Violations(node.context, node.meta, shards, names),
         CredentialStateHandler(meta_leader, shards),
-        PlanHandlers(node.context, meta_leader, shards, store, node.settings, node.plan_checks),
+        plans,
         syncs,
         tables,
         Histories(

@@ -270,8 +270,8 @@ class HttpTarget:
     # Sources of the routes whose archived events a warehouse loads. By default, it loads one route
     # for each tenant, and no internal one (up to 100)
     warehouse_routes: tuple[str, ...] = ()
-    # Filter for a warehouse's events, which customers cannot change. By default, it leaves out what
-    # routes withhold from customers (up to 4,096 bytes)
+    # Filter for a warehouse's events, which customers cannot change. It adds to the filters of
+    # routes, unless it is exactly true (up to 4,096 bytes)
     warehouse_filter: str = ""
     # Maximum number of tables of events in each tenant's warehouse, by default 1,000. Names in the
     # tenant's tracking plan always get a table (1 to 4,000)

@@ -25,6 +25,8 @@ from spillway.v1.counts_pb2 import (
     DropReason,
 )
 
+# The only `http.warehouse_filter` that lifts the filters of routes. Any other adds to them.
+ALL_EVENTS = "true"
 _NOTIFICATION_HEADERS = frozenset(("event-type", "event-tenant"))
 
 Reason: TypeAlias = DropReason.ValueType
@@ -221,9 +223,11 @@ class WarehouseFeed:
         is_listed = not self._listed or (event.route or self._withholding.archive) in self._listed
         if not is_listed and (refusal := self._paths.refusal((event.route,), event)):
             return refusal
-        if self._expression:
-            return refusal_by(self._expression, event)
-        return self._withholding.refusal(event)
+        if self._expression == ALL_EVENTS:
+            return PASSES
+        if refusal := self._withholding.refusal(event):
+            return refusal
+        return refusal_by(self._expression, event) if self._expression else PASSES
 
 
 class ReplayFeed:

@@ -1192,8 +1192,8 @@ class HttpTarget(_message.Message):
     """
     warehouse_filter: _builtins.str
     """For a warehouse: a filter like that of a route's target, which customers can neither read nor
-    change. If empty, the warehouse leaves out the events that the route's filters keep from all
-    targets that customers can connect.
+    change. The warehouse also leaves out the events that the route's filters keep from all targets
+    that customers can connect, unless this is exactly "true".
     """
     warehouse_tables_max: _builtins.int
     """For a warehouse: how many tables of events each tenant may have, up to 4,000. 0 means 1,000.

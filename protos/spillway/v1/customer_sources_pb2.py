@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"spillway/v1/customer_sources.proto\x12\x0bspillway.v1\"Z\n\x0e\x43ustomerSource\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x19\n\x11\x61\x64\x64\x65\x64_by_customer\x18\x03 \x01(\x08\x12\x0f\n\x07removed\x18\x04 \x01(\x08\"4\n\x11\x41\x64\x64SourcesRequest\x12\x10\n\x08\x63ustomer\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\"#\n\x12\x41\x64\x64SourcesResponse\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x01 \x03(\t\"5\n\x13RemoveSourceRequest\x12\x10\n\x08\x63ustomer\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x16\n\x14RemoveSourceResponse\"&\n\x12ListSourcesRequest\x12\x10\n\x08\x63ustomer\x18\x01 \x01(\t\"T\n\x13ListSourcesResponse\x12,\n\x07sources\x18\x01 \x03(\x0b\x32\x1b.spillway.v1.CustomerSource\x12\x0f\n\x07\x61\x64\x64\x61\x62le\x18\x02 \x01(\rB\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\"spillway/v1/customer_sources.proto\x12\x0bspillway.v1\"Z\n\x0e\x43ustomerSource\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06tenant\x18\x02 \x01(\t\x12\x19\n\x11\x61\x64\x64\x65\x64_by_customer\x18\x03 \x01(\x08\x12\x0f\n\x07removed\x18\x04 \x01(\x08\"E\n\x11\x41\x64\x64SourcesRequest\x12\x10\n\x08\x63ustomer\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x0f\n\x07inherit\x18\x03 \x01(\x08\"#\n\x12\x41\x64\x64SourcesResponse\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x01 \x03(\t\"5\n\x13RemoveSourceRequest\x12\x10\n\x08\x63ustomer\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\"\x16\n\x14RemoveSourceResponse\"&\n\x12ListSourcesRequest\x12\x10\n\x08\x63ustomer\x18\x01 \x01(\t\"T\n\x13ListSourcesResponse\x12,\n\x07sources\x18\x01 \x03(\x0b\x32\x1b.spillway.v1.CustomerSource\x12\x0f\n\x07\x61\x64\x64\x61\x62le\x18\x02 \x01(\rB\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,15 +35,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CUSTOMERSOURCE']._serialized_start=51
   _globals['_CUSTOMERSOURCE']._serialized_end=141
   _globals['_ADDSOURCESREQUEST']._serialized_start=143
-  _globals['_ADDSOURCESREQUEST']._serialized_end=195
-  _globals['_ADDSOURCESRESPONSE']._serialized_start=197
-  _globals['_ADDSOURCESRESPONSE']._serialized_end=232
-  _globals['_REMOVESOURCEREQUEST']._serialized_start=234
-  _globals['_REMOVESOURCEREQUEST']._serialized_end=287
-  _globals['_REMOVESOURCERESPONSE']._serialized_start=289
-  _globals['_REMOVESOURCERESPONSE']._serialized_end=311
-  _globals['_LISTSOURCESREQUEST']._serialized_start=313
-  _globals['_LISTSOURCESREQUEST']._serialized_end=351
-  _globals['_LISTSOURCESRESPONSE']._serialized_start=353
-  _globals['_LISTSOURCESRESPONSE']._serialized_end=437
+  _globals['_ADDSOURCESREQUEST']._serialized_end=212
+  _globals['_ADDSOURCESRESPONSE']._serialized_start=214
+  _globals['_ADDSOURCESRESPONSE']._serialized_end=249
+  _globals['_REMOVESOURCEREQUEST']._serialized_start=251
+  _globals['_REMOVESOURCEREQUEST']._serialized_end=304
+  _globals['_REMOVESOURCERESPONSE']._serialized_start=306
+  _globals['_REMOVESOURCERESPONSE']._serialized_end=328
+  _globals['_LISTSOURCESREQUEST']._serialized_start=330
+  _globals['_LISTSOURCESREQUEST']._serialized_end=368
+  _globals['_LISTSOURCESRESPONSE']._serialized_start=370
+  _globals['_LISTSOURCESRESPONSE']._serialized_end=454
 # @@protoc_insertion_point(module_scope)

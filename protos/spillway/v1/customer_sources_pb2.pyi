@@ -62,8 +62,13 @@ class AddSourcesRequest(_message.Message):
 
     CUSTOMER_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
+    INHERIT_FIELD_NUMBER: _builtins.int
     customer: _builtins.str
     """The tenant of the customer's first source. It may not be empty, or have a '~' or '*'."""
+    inherit: _builtins.bool
+    """Also gives the named sources that exist already what a new one takes from the first: its
+    suppressions, tracking plan, filters, rules and limits. Not for portal links. Since 0.9.0.
+    """
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 1000 names, each of up to 64 lower-case letters, digits, '-' and '_'. Those that the
@@ -75,10 +80,11 @@ class AddSourcesRequest(_message.Message):
         *,
         customer: _builtins.str = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        inherit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["customer", b"customer", "names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["customer", b"customer", "inherit", b"inherit", "names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -209,7 +209,8 @@ class EraseRequest(_message.Message):
     whole_tenant: _builtins.bool
     """Erases all of the tenant's messages, its additional endpoints, its settings and its
     suppressions. Loaders first apply its users' erasures to its warehouses, which may take five
-    minutes, and afterwards delete the tables that the hub hosts.
+    minutes, and afterwards delete the tables that the hub hosts. If only one of a customer's
+    several sources is erased, its suppressions stay.
     """
     suppress: _builtins.bool
     """Also drops all future messages. Their producers are told that they are stored. If false, an

@@ -212,8 +212,35 @@ def test_a_source_that_a_customer_adds_inherits_its_suppressions(hub):
 
 def test_a_customer_cannot_take_over_a_tenant_that_is_named_like_a_source(hub):
     send(hub, "greedy~other", "ada")
+    send(hub, "greedy~idle", "ada")
+    hub.run("purge", "internal", "greedy~idle", "--whole-tenant", "--yes")
+    shared = {"name": "shared", "http": {"url": "https://a.example"}}
+    hub.call("CreateDestination", destination=shared)
+    keyed = {"name": "greedy~keyed", "http": {"headers": {"X-Key": "secret"}}}
+    hub.call("PatchTenants", destination="shared", tenants=[keyed])
     link = link_for(hub, "greedy", "--sources")
-    assert add(hub, link, "greedy", "other").startswith("ALREADY_EXISTS")
+    for name in "other", "idle", "keyed":
+        assert str(add(hub, link, "greedy", name)).startswith("ALREADY_EXISTS"), name
+
+
+def test_a_new_source_gets_the_tracking_plan_unless_it_has_one(hub):
+    def plan_of(tenant):
+        return hub.call("GetPlan", tenant=tenant)["plan"]["digest"]
+
+    strict = json.dumps({"events": {"Paid": {}}, "unplanned_events": "hold"})
+    for tenant, document in ("plan", strict), ("plan~own", "{}"), ("plan~retried", strict):
+        hub.call("SetPlan", tenant=tenant, document=document)
+    link, own = link_for(hub, "plan", "--sources"), plan_of("plan~own")
+    assert add(hub, link, "plan", "own").startswith("ALREADY_EXISTS")
+    for name in "dev", "retried":
+        assert add(hub, link, "plan", name) == {"added": [name]}
+    names = [f"app-{number}" for number in range(10)]
+    hub.run("source", "add", "plan", "own", *names)
+    assert {plan_of(f"plan~{name}") for name in ("dev", *names)} == {plan_of("plan")}
+    assert plan_of("plan~own") == own
+
+    again = {"customer": "plan", "names": ["dev"], "inherit": True}
+    assert ask(hub, link, "AddSources", **again).startswith("PERMISSION_DENIED")
 
 
 def test_a_new_source_escapes_no_field_rule_or_consent_category(hub):

@@ -367,7 +367,7 @@ async def test_nothing_of_an_erased_user_or_tenant_stays_anywhere(
                 if one not in archived(archive)
             ] == []
 
-            await run("erase", TENANT, f"--key={KEY}", "--linked", "--yes")
+            await run("erase", TENANT, f"--key={KEY}", "--linked", "--archive", archive, "--yes")
             with suppress(StaleLease):
                 await held.reject(REASON)
             await check_gone("without the user", *OF_USER)

@@ -254,6 +254,12 @@ def test_an_erased_source_is_not_brought_back(hub, run, move):
     assert not accepts(hub, key_of("erased"))
 
 
+def test_an_imported_source_has_its_own_plan_or_none_and_not_its_customers(hub, move):
+    hub.call("SetPlan", tenant="planned", document='{"unplanned_events": "hold"}')
+    move(files_of([source("unplanned")], []), "--customer", "planned")
+    assert "plan" not in hub.call("GetPlan", tenant="planned~unplanned")
+
+
 def test_bad_input_changes_nothing_and_shows_no_secret(hub, run, move, tmp_path):
     move({"sources": [source("owner")]})
     before = state_of(hub)

@@ -123,14 +123,16 @@ def test_listed_routes_alone_feed_a_warehouse(listed, loaded):
     assert {route for route in sources if not rules.refusal(event("order", route))} == loaded
 
 
-def test_only_its_own_filter_gives_a_warehouse_withheld_events():
+def test_a_warehouses_filter_adds_to_those_of_routes_unless_it_is_true():
     assert feed(listed=["events"]).refusal(event("fraud")) == FILTER
     rules = feed(expression="headers['event'] != 'order'")
-    assert [rules.refusal(event(name)) for name in ("fraud", "order", "")] == [
-        PASSES,
+    assert [rules.refusal(event(name)) for name in ("fraud", "order", "", "visit")] == [
+        FILTER,
         FILTER,
         FILTER_ERROR,
+        PASSES,
     ]
+    assert feed(expression="true").refusal(event("fraud")) == PASSES
 
 
 def test_notifications_are_known_by_their_route_or_else_by_their_form():
@@ -163,7 +165,8 @@ def test_a_replay_to_customers_keeps_the_same_rules(destination, to_customers, r
 
 def test_a_filter_reads_the_tenant_the_key_and_the_id():
     exact = "tenant == 'acme' && key == 'ada' && id == 'm1'"
-    assert feed(expression=exact).refusal(Event("", 1, 1, "acme", "ada", "m1")) == PASSES
+    order = Event("", 1, 1, "acme", "ada", "m1", headers={"event": "order"})
+    assert feed(expression=exact).refusal(order) == PASSES
 
 
 def test_only_the_filters_of_an_events_own_route_count():

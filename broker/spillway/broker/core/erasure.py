@@ -22,7 +22,8 @@ Only the record of a running erasure has the user's key. All other rows have a d
 
 A source that a customer gets later cannot have marks of its own for the users who are suppressed
 already, because their keys are gone. It gets the mark INHERITS instead, and the suppressions of the
-customer's first source then apply to it, too, except for those that are ONE_SOURCE.
+customer's first source then apply to it, too, except for those that are ONE_SOURCE. So
+the erasure of just one of several sources leaves its marks and records in place.
 
 To file an erasure is to create its `ErasureRecord`, and to lift a suppression is to end it. A row
 lapses when it expires and is deleted.
@@ -40,8 +41,11 @@ from spillway.contract.hashing import DIGEST_BYTES
 # Stands in place of a user's key, or of its digest, when the whole tenant is erased.
 WHOLE = b""
 # Stands in place of a digest in the mark of a source that inherits its customer's suppressions. No
-# user's digest is this short. Only `Block` puts it, and only the erasure of the source removes it.
+# user's digest is this short. Only `Block` puts it, and only erasing the customer removes it.
 INHERITS = b"\1"
+# Stands in place of WHOLE as a key, in `File` and in the record, if the tenant is one of several
+# sources and keeps its suppressions. No user's key has a control character. It needs level 9.
+WHOLE_SOURCE = b"\2"
 # A suppression that no other source inherits. It needs feature level 9.
 ONE_SOURCE: Final = 2
 Suppression = bool | Literal[2]
@@ -213,4 +217,21 @@ class Unlog(_Array, tag=10):
     keys: list[bytes]  # row keys
 
 
-Step = File | Lift | Block | Remove | Unblock | Finish | Forget | Lapse | Redact | Unlog
+class UnblockSource(Unblock, tag=11):
+    """Step 3 for WHOLE_SOURCE, which leaves the tenant's other marks in place. It needs feature
+    level 9."""
+
+
+Step = (
+    File
+    | Lift
+    | Block
+    | Remove
+    | Unblock
+    | Finish
+    | Forget
+    | Lapse
+    | Redact
+    | Unlog
+    | UnblockSource
+)

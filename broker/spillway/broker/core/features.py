@@ -166,7 +166,8 @@ SOURCES = 8  # the rows of `source_list`, the meta group's command 26, and links
 EVICTIONS = 9  # `Notes.evicted` in entries of shards, and rows of counters of version 2
 RETAINED_REPORTS = 9  # older nodes would not report their retained messages
 SELECTORS = 9  # older leaders would ignore `reason` and `held_only`, and act on everything
-INHERITED_SUPPRESSIONS = 9  # `erasure.ONE_SOURCE` in entries and rows, and STEP_FIND_SUPPRESSIONS
+# `erasure.ONE_SOURCE`, `WHOLE_SOURCE` and `UnblockSource`, and STEP_FIND_SUPPRESSIONS.
+INHERITED_SUPPRESSIONS = 9
 CUSTOMER_ERASURES = 9  # older nodes would ignore `by_customer`, and erase in one source
 ARCHIVES = 9  # the meta group's command `PutArchive`, and its rows
 # `must_not_exist`, and the steps of endpoints, which older leaders would ignore.

@@ -145,6 +145,20 @@ async def erase(
             help="Also erase the ids that identify and alias events link to these users.",
         ),
     ] = False,
+    archive: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="STORE",
+            help="With --linked: also search this archive for links, which reads all of the "
+            "tenant's events there. Repeatable.",
+        ),
+    ] = None,
+    no_archive: Annotated[
+        bool,
+        typer.Option(
+            "--no-archive", help="With --linked: search only the events that are in the cluster."
+        ),
+    ] = False,
     suppress: Annotated[
         bool,
         typer.Option(
@@ -179,6 +193,11 @@ async def erase(
         raise typer.BadParameter(
             "needs at least one user; give --key=ID or --file", param_hint="--linked"
         )
+    if (archive or no_archive) and not linked:
+        flag = "--archive" if archive else "--no-archive"
+        raise typer.BadParameter("needs --linked", param_hint=flag)
+    if archive and no_archive:
+        raise typer.BadParameter("cannot be combined with --no-archive", param_hint="--archive")
     if linked and by_customer:
         raise typer.BadParameter(
             "cannot be combined with --customer, as an id may be another person's in another "
@@ -208,7 +227,9 @@ async def erase(
             _print([], "nothing was erased: the list of users is empty", output)
             return
         if users and linked:
-            preview = await _with_linked(admin, tenant, users, sources)
+            preview = await _with_linked(admin, tenant, users, sources, archive or [])
+            if not archive:
+                _check_archives(preview, may_skip=no_archive or dry_run)
         elif dry_run or not yes:
             preview = await call(dry_run=True)
         else:
@@ -429,9 +450,12 @@ async def _preview(admin: Admin, tenant: str, users: Users, sources: Sources) ->
         return []
 
 
-async def _with_linked(admin: Admin, tenant: str, users: Users, sources: Sources) -> list[Erasure]:
+async def _with_linked(
+    admin: Admin, tenant: str, users: Users, sources: Sources, stores: list[str]
+) -> list[Erasure]:
     """Adds to `users` the keys that identify and alias events link to them, directly or through
-    other keys. Returns a dry run for all of them. Raises InvalidArgument.
+    other keys, in the cluster or in archives' `stores`. Returns a dry run for all of them.
+    Raises InvalidArgument.
 
     Anybody can send an `alias` that names another person. So a key that is some event's `userId` is
     left out."""
@@ -442,11 +466,19 @@ async def _with_linked(admin: Admin, tenant: str, users: Users, sources: Sources
     links: dict[str, str | None] = dict.fromkeys(_keys(users))
     keys = list(links)
     while keys:
-        previews = zip(
-            keys, await admin.erase_users(tenant, keys, dry_run=True, **sources), strict=True
-        )
-        keys = []  # for the next round
-        for key, erasure in previews:
+        previews = [
+            (await admin.erase_users(tenant, key, dry_run=True, **sources))[0]
+            if erasure.more_linked_keys
+            else erasure
+            for key, erasure in zip(
+                keys, await admin.erase_users(tenant, keys, dry_run=True, **sources), strict=True
+            )
+        ]
+        # An event leaves the cluster only once it is archived, so this order misses none.
+        for store in stores:
+            previews = await _with_archived(store, tenant, previews, links_left + len(links))
+        searched, keys = keys, []  # for the next round
+        for key, erasure in zip(searched, previews, strict=True):
             if links[key] is not None:
                 if erasure.identified:
                     remark(
@@ -456,11 +488,7 @@ async def _with_linked(admin: Admin, tenant: str, users: Users, sources: Sources
                     continue
                 remark(f"including {key!r}, which is linked to {links[key]!r}")
                 users[key] = [key]
-            found.append(
-                (await admin.erase_users(tenant, key, dry_run=True, **sources))[0]
-                if erasure.more_linked_keys
-                else erasure
-            )
+            found.append(erasure)
             new = [linked for linked in found[-1].linked_keys if linked not in links]
             if (links_left := links_left - len(new)) < 0 or found[-1].more_linked_keys:
                 raise InvalidArgument(
@@ -473,6 +501,34 @@ async def _with_linked(admin: Admin, tenant: str, users: Users, sources: Sources
             keys += new
     # Each linked key was reported above, so no later warning needs to name it.
     return [replace(erasure, linked_keys=()) for erasure in found]
+
+
+async def _with_archived(
+    store: str, tenant: str, previews: list[Erasure], links_max: int
+) -> list[Erasure]:
+    from spillway.cli.commands.archive import opened_archive
+
+    async with opened_archive(store, "--archive") as archive:
+        from spillway.archive.links import with_links
+
+        return await with_links(archive, tenant, previews, links_max)
+
+
+def _check_archives(previews: list[Erasure], *, may_skip: bool) -> None:
+    """Says that only the cluster was searched for links. Raises BadParameter if there is an
+    archive: the erasure would remove the links there, and leave the linked ids' events."""
+    archives = previews[0].archives
+    stores = " ".join(f"--archive {printable(one.location) or 'STORE'}" for one in archives)
+    if archives and not may_skip:
+        raise typer.BadParameter(
+            "delivered events may link further ids, and only the archive has them, so nothing was "
+            f"erased. Add {stores} to search it, or --no-archive",
+            param_hint="--linked",
+        )
+    remark(
+        "searched for links only in the events that are still in the cluster. Ids that delivered "
+        f"events link are not included; add them with --key, or {stores or '--archive STORE'}"
+    )
 
 
 def _warn(users: Users | None, found: list[Erasure]) -> None:

@@ -43,15 +43,20 @@ async def add(
             help="The sources' names: lower-case letters, digits, - and _.", metavar="NAME..."
         ),
     ],
+    inherit: Annotated[
+        bool,
+        typer.Option("--inherit", help="Also give those settings to named sources that exist."),
+    ] = False,
     output: Format = Output.TABLE,
 ) -> None:
     """Adds sources to a customer.
 
-    Each is a tenant named CUSTOMER~NAME, which begins with the limits of the tenant CUSTOMER.
-    Sources that the customer has already stay as they are."""
-    added = await admin.add_sources(customer, names)
+    Each is a tenant named CUSTOMER~NAME, which begins with the suppressions, tracking plan,
+    filters, field rules and limits of the tenant CUSTOMER."""
+    added = await admin.add_sources(customer, names, inherit=inherit)
+    existing = "inherits from the first source" if inherit else "unchanged"
     lines = (
-        f"{join_source(customer, name)}: {'added' if name in added else 'unchanged'}"
+        f"{join_source(customer, name)}: {'added' if name in added else existing}"
         for name in dict.fromkeys(names)
     )
     print_done("\n".join(lines), output, added=added)

@@ -28,10 +28,16 @@ class CustomerSourceCalls(Calls):
     tenant `acme~dev`, and the tenant `acme` is its first source."""
 
     async def add_sources(
-        self, customer: str, names: Sequence[str], *, timeout: float = CHANGE_TIMEOUT_SECONDS
+        self,
+        customer: str,
+        names: Sequence[str],
+        *,
+        inherit: bool = False,
+        timeout: float = CHANGE_TIMEOUT_SECONDS,
     ) -> list[str]:
         """Adds sources to a customer, and returns the names that it did not have before. Each
-        begins with the weights, limits and storage quotas of the customer's first source.
+        begins with the suppressions, tracking plan, filters, field rules and limits of the
+        customer's first source. With `inherit`, the named sources that exist already get them, too.
 
         A name has up to 64 lower-case letters, digits, `-` and `_`. Raises InvalidArgument, or
         Unavailable until all nodes run 0.8.0."""
@@ -45,7 +51,7 @@ class CustomerSourceCalls(Calls):
         added: list[str] = []
         for first in range(0, len(listed), TENANTS_PER_REQUEST_MAX):
             part = listed[first : first + TENANTS_PER_REQUEST_MAX]
-            request = pb.AddSourcesRequest(customer=customer, names=part)
+            request = pb.AddSourcesRequest(customer=customer, names=part, inherit=inherit)
             added += (await self._call(request, timeout, attempt_seconds_max=timeout / 2)).added
         return added
 

@@ -834,14 +834,22 @@ class Admin:
         )
 
     def add_sources(
-        self, customer: str, names: Sequence[str], *, timeout: float = CHANGE_TIMEOUT_SECONDS
+        self,
+        customer: str,
+        names: Sequence[str],
+        *,
+        inherit: bool = False,
+        timeout: float = CHANGE_TIMEOUT_SECONDS,
     ) -> list[str]:
         """Adds sources to a customer, and returns the names that it did not have before. Each
-        begins with the weights, limits and storage quotas of the customer's first source.
+        begins with the suppressions, tracking plan, filters, field rules and limits of the
+        customer's first source. With `inherit`, the named sources that exist already get them, too.
 
         A name has up to 64 lower-case letters, digits, `-` and `_`. Raises InvalidArgument, or
         Unavailable until all nodes run 0.8.0."""
-        return self._loop.run(self._admin.add_sources(customer, names, timeout=timeout))
+        return self._loop.run(
+            self._admin.add_sources(customer, names, inherit=inherit, timeout=timeout)
+        )
 
     def list_sources(
         self, customer: str, *, removed: bool = False, timeout: float = TIMEOUT_SECONDS

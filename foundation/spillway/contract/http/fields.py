@@ -890,8 +890,8 @@ FIELDS = named(
                 level=8,
                 inherited_by=ALL_URLS,
                 help=(
-                    "Filter for a warehouse's events, which customers cannot change. By default, "
-                    "it leaves out what routes withhold from customers"
+                    "Filter for a warehouse's events, which customers cannot change. It adds to "
+                    "the filters of routes, unless it is exactly `true`"
                 ),
             ),
             # Nodes fill in no default, because every destination would then need this level.

@@ -24,31 +24,31 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&spillway/peer/v1/erasure_service.proto\x12\x10spillway.peer.v1\"\x99\x01\n\x0fTakeStepRequest\x12$\n\x04step\x18\x01 \x01(\x0e\x32\x16.spillway.peer.v1.Step\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12+\n\x06orders\x18\x04 \x03(\x0b\x32\x1b.spillway.peer.v1.StepOrder\x12\x15\n\rknown_unix_ms\x18\x05 \x01(\x04\"\x93\x01\n\tStepOrder\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x10\n\x08suppress\x18\x04 \x01(\x08\x12\x18\n\x10has_erased_users\x18\x05 \x01(\x08\x12\x19\n\x11has_running_users\x18\x06 \x01(\x08\x12\x12\n\none_source\x18\x07 \x01(\x08\"A\n\x10TakeStepResponse\x12-\n\x07results\x18\x01 \x03(\x0b\x32\x1c.spillway.peer.v1.StepResult\"\x83\x01\n\nStepResult\x12\x0e\n\x06\x63ounts\x18\x01 \x03(\x04\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x04\x12\x13\n\x0blinked_keys\x18\x03 \x03(\t\x12\x12\n\nidentified\x18\x04 \x01(\x08\x12\x15\n\rended_unix_ms\x18\x05 \x01(\x04\x12\x14\n\x0cmay_suppress\x18\x06 \x01(\x08\"M\n\x0fReadFeedRequest\x12+\n\x06places\x18\x01 \x03(\x0b\x32\x1b.spillway.peer.v1.FeedPlace\x12\r\n\x05limit\x18\x02 \x01(\r\"\x90\x01\n\x10ReadFeedResponse\x12\x0c\n\x04page\x18\x01 \x01(\x0c\x12+\n\x06places\x18\x02 \x03(\x0b\x32\x1b.spillway.peer.v1.FeedPlace\x12\x11\n\tled_terms\x18\x03 \x03(\x04\x12\x0e\n\x06voters\x18\x04 \x03(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\t\x12\r\n\x05terms\x18\x06 \x03(\x04\"M\n\nFeedCursor\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12+\n\x06places\x18\x02 \x03(\x0b\x32\x1b.spillway.peer.v1.FeedPlace\"r\n\tFeedPlace\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07unix_ms\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x10\n\x08scanning\x18\x04 \x01(\x08\x12\x15\n\rsince_unix_ms\x18\x05 \x01(\x04\x12\r\n\x05\x61\x66ter\x18\x06 \x01(\x0c*\xcd\x01\n\x04Step\x12\x14\n\x10STEP_UNSPECIFIED\x10\x00\x12\x0e\n\nSTEP_BLOCK\x10\x01\x12\x0f\n\x0bSTEP_REMOVE\x10\x02\x12\x10\n\x0cSTEP_UNBLOCK\x10\x03\x12\x0e\n\nSTEP_COUNT\x10\x04\x12\x10\n\x0cSTEP_RELEASE\x10\x05\x12\x0f\n\x0bSTEP_FORGET\x10\x06\x12\x18\n\x14STEP_REMOVE_SETTINGS\x10\x07\x12\x13\n\x0fSTEP_LAST_SYNCS\x10\x08\x12\x1a\n\x16STEP_FIND_SUPPRESSIONS\x10\t2\xb6\x01\n\x0e\x45rasureService\x12Q\n\x08TakeStep\x12!.spillway.peer.v1.TakeStepRequest\x1a\".spillway.peer.v1.TakeStepResponse\x12Q\n\x08ReadFeed\x12!.spillway.peer.v1.ReadFeedRequest\x1a\".spillway.peer.v1.ReadFeedResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n&spillway/peer/v1/erasure_service.proto\x12\x10spillway.peer.v1\"\x99\x01\n\x0fTakeStepRequest\x12$\n\x04step\x18\x01 \x01(\x0e\x32\x16.spillway.peer.v1.Step\x12\x0e\n\x06shards\x18\x02 \x03(\r\x12\x0c\n\x04name\x18\x03 \x01(\t\x12+\n\x06orders\x18\x04 \x03(\x0b\x32\x1b.spillway.peer.v1.StepOrder\x12\x15\n\rknown_unix_ms\x18\x05 \x01(\x04\"\xaf\x01\n\tStepOrder\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0e\n\x06\x64igest\x18\x02 \x01(\x0c\x12\x0e\n\x06number\x18\x03 \x01(\x04\x12\x10\n\x08suppress\x18\x04 \x01(\x08\x12\x18\n\x10has_erased_users\x18\x05 \x01(\x08\x12\x19\n\x11has_running_users\x18\x06 \x01(\x08\x12\x12\n\none_source\x18\x07 \x01(\x08\x12\x1a\n\x12keeps_suppressions\x18\x08 \x01(\x08\"A\n\x10TakeStepResponse\x12-\n\x07results\x18\x01 \x03(\x0b\x32\x1c.spillway.peer.v1.StepResult\"\x83\x01\n\nStepResult\x12\x0e\n\x06\x63ounts\x18\x01 \x03(\x04\x12\x0f\n\x07wait_ms\x18\x02 \x01(\x04\x12\x13\n\x0blinked_keys\x18\x03 \x03(\t\x12\x12\n\nidentified\x18\x04 \x01(\x08\x12\x15\n\rended_unix_ms\x18\x05 \x01(\x04\x12\x14\n\x0cmay_suppress\x18\x06 \x01(\x08\"M\n\x0fReadFeedRequest\x12+\n\x06places\x18\x01 \x03(\x0b\x32\x1b.spillway.peer.v1.FeedPlace\x12\r\n\x05limit\x18\x02 \x01(\r\"\x90\x01\n\x10ReadFeedResponse\x12\x0c\n\x04page\x18\x01 \x01(\x0c\x12+\n\x06places\x18\x02 \x03(\x0b\x32\x1b.spillway.peer.v1.FeedPlace\x12\x11\n\tled_terms\x18\x03 \x03(\x04\x12\x0e\n\x06voters\x18\x04 \x03(\t\x12\x0f\n\x07node_id\x18\x05 \x01(\t\x12\r\n\x05terms\x18\x06 \x03(\x04\"M\n\nFeedCursor\x12\x12\n\ncluster_id\x18\x01 \x01(\t\x12+\n\x06places\x18\x02 \x03(\x0b\x32\x1b.spillway.peer.v1.FeedPlace\"r\n\tFeedPlace\x12\r\n\x05shard\x18\x01 \x01(\r\x12\x0f\n\x07unix_ms\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x10\n\x08scanning\x18\x04 \x01(\x08\x12\x15\n\rsince_unix_ms\x18\x05 \x01(\x04\x12\r\n\x05\x61\x66ter\x18\x06 \x01(\x0c*\xcd\x01\n\x04Step\x12\x14\n\x10STEP_UNSPECIFIED\x10\x00\x12\x0e\n\nSTEP_BLOCK\x10\x01\x12\x0f\n\x0bSTEP_REMOVE\x10\x02\x12\x10\n\x0cSTEP_UNBLOCK\x10\x03\x12\x0e\n\nSTEP_COUNT\x10\x04\x12\x10\n\x0cSTEP_RELEASE\x10\x05\x12\x0f\n\x0bSTEP_FORGET\x10\x06\x12\x18\n\x14STEP_REMOVE_SETTINGS\x10\x07\x12\x13\n\x0fSTEP_LAST_SYNCS\x10\x08\x12\x1a\n\x16STEP_FIND_SUPPRESSIONS\x10\t2\xb6\x01\n\x0e\x45rasureService\x12Q\n\x08TakeStep\x12!.spillway.peer.v1.TakeStepRequest\x1a\".spillway.peer.v1.TakeStepResponse\x12Q\n\x08ReadFeed\x12!.spillway.peer.v1.ReadFeedRequest\x1a\".spillway.peer.v1.ReadFeedResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'spillway.peer.v1.erasure_service_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_STEP']._serialized_start=989
-  _globals['_STEP']._serialized_end=1194
+  _globals['_STEP']._serialized_start=1017
+  _globals['_STEP']._serialized_end=1222
   _globals['_TAKESTEPREQUEST']._serialized_start=61
   _globals['_TAKESTEPREQUEST']._serialized_end=214
   _globals['_STEPORDER']._serialized_start=217
-  _globals['_STEPORDER']._serialized_end=364
-  _globals['_TAKESTEPRESPONSE']._serialized_start=366
-  _globals['_TAKESTEPRESPONSE']._serialized_end=431
-  _globals['_STEPRESULT']._serialized_start=434
-  _globals['_STEPRESULT']._serialized_end=565
-  _globals['_READFEEDREQUEST']._serialized_start=567
-  _globals['_READFEEDREQUEST']._serialized_end=644
-  _globals['_READFEEDRESPONSE']._serialized_start=647
-  _globals['_READFEEDRESPONSE']._serialized_end=791
-  _globals['_FEEDCURSOR']._serialized_start=793
-  _globals['_FEEDCURSOR']._serialized_end=870
-  _globals['_FEEDPLACE']._serialized_start=872
-  _globals['_FEEDPLACE']._serialized_end=986
-  _globals['_ERASURESERVICE']._serialized_start=1197
-  _globals['_ERASURESERVICE']._serialized_end=1379
+  _globals['_STEPORDER']._serialized_end=392
+  _globals['_TAKESTEPRESPONSE']._serialized_start=394
+  _globals['_TAKESTEPRESPONSE']._serialized_end=459
+  _globals['_STEPRESULT']._serialized_start=462
+  _globals['_STEPRESULT']._serialized_end=593
+  _globals['_READFEEDREQUEST']._serialized_start=595
+  _globals['_READFEEDREQUEST']._serialized_end=672
+  _globals['_READFEEDRESPONSE']._serialized_start=675
+  _globals['_READFEEDRESPONSE']._serialized_end=819
+  _globals['_FEEDCURSOR']._serialized_start=821
+  _globals['_FEEDCURSOR']._serialized_end=898
+  _globals['_FEEDPLACE']._serialized_start=900
+  _globals['_FEEDPLACE']._serialized_end=1014
+  _globals['_ERASURESERVICE']._serialized_start=1225
+  _globals['_ERASURESERVICE']._serialized_end=1407
 # @@protoc_insertion_point(module_scope)

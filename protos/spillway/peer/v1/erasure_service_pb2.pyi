@@ -138,6 +138,7 @@ class StepOrder(_message.Message):
     HAS_ERASED_USERS_FIELD_NUMBER: _builtins.int
     HAS_RUNNING_USERS_FIELD_NUMBER: _builtins.int
     ONE_SOURCE_FIELD_NUMBER: _builtins.int
+    KEEPS_SUPPRESSIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The user's key, for STEP_REMOVE and STEP_COUNT."""
     digest: _builtins.bytes
@@ -152,6 +153,8 @@ class StepOrder(_message.Message):
     """For STEP_LAST_SYNCS: whether one is running."""
     one_source: _builtins.bool
     """With `suppress`: no other source of the customer inherits it. From feature level 9 on."""
+    keeps_suppressions: _builtins.bool
+    """For STEP_UNBLOCK of a whole tenant: its other marks stay. From feature level 9 on."""
     def __init__(
         self,
         *,
@@ -162,10 +165,11 @@ class StepOrder(_message.Message):
         has_erased_users: _builtins.bool = ...,
         has_running_users: _builtins.bool = ...,
         one_source: _builtins.bool = ...,
+        keeps_suppressions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "has_erased_users", b"has_erased_users", "has_running_users", b"has_running_users", "key", b"key", "number", b"number", "one_source", b"one_source", "suppress", b"suppress"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "has_erased_users", b"has_erased_users", "has_running_users", b"has_running_users", "keeps_suppressions", b"keeps_suppressions", "key", b"key", "number", b"number", "one_source", b"one_source", "suppress", b"suppress"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

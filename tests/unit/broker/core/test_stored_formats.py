@@ -127,6 +127,7 @@ SHAPES = {
     erasure.Block: ([3, b"b", []], []),
     erasure.Remove: ([4, b"b", [b"b", 1, True]], [[], [], [], [], [], 0, [], []]),
     erasure.Unblock: ([5, b"b", []], []),
+    erasure.UnblockSource: ([11, b"b", []], []),
     erasure.Finish: ([6, b"b", []], []),
     erasure.Forget: ([7, b"b"], []),
     erasure.Lapse: ([8], []),
@@ -169,7 +170,7 @@ def test_the_numbers_in_entries_keep_their_meanings():
     assert [getattr(entry, f"VERSION_OF_{name}") for name in versions.split()] == [3, 4, 5, 6, 7]
     assert [entry.label_of_record(*at) for at in ((0, 0), (1, 3))] == [-1, -1_048_580]
     assert (erasure.DROPPED, erasure.WHOLE) == (b"\3", b"")
-    assert (erasure.INHERITS, erasure.ONE_SOURCE) == (b"\1", 2)
+    assert (erasure.INHERITS, erasure.WHOLE_SOURCE, erasure.ONE_SOURCE) == (b"\1", b"\2", 2)
 
 
 @pytest.mark.parametrize("version", range(1, 8))

@@ -20,6 +20,7 @@ from spillway.broker.core import erasure, rows
 from spillway.broker.core.erasure import (
     INHERITS,
     WHOLE,
+    WHOLE_SOURCE,
     DeletedDestination,
     ErasureRecord,
     Mark,
@@ -194,7 +195,7 @@ class Erasures(StoredPart):
     def file(self, step: erasure.File, index: int, now: int) -> None:
         """Records new erasures. One that is running gets a new number, and so begins again."""
         for key in step.keys:
-            digest = digest_of(step.tenant, key)
+            digest = WHOLE if key == WHOLE_SOURCE else digest_of(step.tenant, key)
             old = self.record(step.tenant, digest)
             # Erasing a suppressed user again must neither end nor narrow the suppression.
             earlier = old.suppress if old is not None else False
@@ -234,7 +235,7 @@ class Erasures(StoredPart):
     def finish(self, step: erasure.Finish, index: int, now: int) -> None:
         """Records that all shards have taken the last step, and removes the user's key.
 
-        Erasing a whole tenant also removes its users' finished records.
+        Erasing a whole tenant also removes its users' finished records, except for WHOLE_SOURCE.
         """
         for order, wait_ms, counts in step.results:
             record = self._get(ErasureRecord, _key(rows.PENDING, step.tenant, order.digest))
@@ -242,14 +243,14 @@ class Erasures(StoredPart):
             if record is None or record.number != order.number:
                 continue
             if record.erasing:
+                if order.digest == WHOLE and record.key != WHOLE_SOURCE:
+                    self.rows.drop(_key(rows.FINISHED, step.tenant, b""))
                 record.key = b""
                 # The API shows the erasure as running until this time, because a consumer may still
                 # deliver messages whose lease it has ended.
                 record.erased_ms = now + wait_ms
                 record.counts = counts
                 self._erased(index)
-                if order.digest == WHOLE:
-                    self.rows.drop(_key(rows.FINISHED, step.tenant, b""))
             record.erasing = record.lifting = False
             record.until_ms = 0 if record.suppress else now + RECORD_MS
             self._put_record(step.tenant, order.digest, record, (now, index))
@@ -317,7 +318,7 @@ class Erasures(StoredPart):
     def unblock(self, step: erasure.Unblock, index: int, now: int) -> list[bytes]:
         """Ends erasures or suppressions in this shard. Returns the digests of the ended erasures.
 
-        Erasing a whole tenant also removes its users' marks.
+        Erasing a whole tenant also removes its users' marks, except with `UnblockSource`.
         """
         ended = []
         for order in step.orders:
@@ -334,7 +335,7 @@ class Erasures(StoredPart):
                 # would bring the user's data back.
                 mark.ended_ms = max(mark.ended_ms, now)
                 self._erased(index)
-                if order.digest == WHOLE:
+                if order.digest == WHOLE and not isinstance(step, erasure.UnblockSource):
                     self.rows.drop(_key(rows.MARK, step.tenant, b""))
                     self.marked.pop(step.tenant, None)
             mark.number = order.number

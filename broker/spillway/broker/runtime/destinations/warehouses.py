@@ -13,6 +13,7 @@ from spillway.broker.core import policy
 from spillway.broker.core.directory import Destination
 from spillway.cluster.clock import Clock
 from spillway.contract.warehouse_needs import Need, with_warehouse_needs
+from spillway.contract.withholding import ALL_EVENTS
 from spillway.v1.admin_service_pb2 import HttpTarget
 
 # The first byte of the field's tag. It is not ASCII, so few other targets contain it. Looking for
@@ -55,7 +56,7 @@ def follows_routes(destination: Destination) -> bool:
     return (
         http is not None
         and bool(warehouse_of(destination))
-        and not HttpTarget.FromString(http.delivery).warehouse_filter
+        and HttpTarget.FromString(http.delivery).warehouse_filter != ALL_EVENTS
     )
 
 

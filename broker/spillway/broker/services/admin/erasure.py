@@ -117,6 +117,12 @@ class ErasureHandlers:
             if source:
                 await self._sources.remove(customer, source)
             await self.revoke_access(request.tenant)
+            # By `one_source`, the home shard knows that the customer stays, and with it the
+            # suppressions that its sources inherit.
+            if (source or request.one_source) and not request.each_source:
+                others = await self._other_sources(customer)
+                has_siblings = request.tenant in others if source else bool(others)
+                request.one_source = has_siblings or (request.one_source and request.suppress)
         number = self._home_number(request.tenant.encode())
         response = await self._shards.ask(
             await self._shards.find(number), [number], self.EraseHere, request
@@ -142,15 +148,16 @@ class ErasureHandlers:
                 10.0,
             )
         suppression: erasure.Suppression = request.suppress
+        filed = keys
         if (
-            request.suppress
-            and request.one_source
+            request.one_source
             and not request.each_source
             and self._meta.feature(features.INHERITED_SUPPRESSIONS)
         ):
-            suppression = erasure.ONE_SOURCE
-        for i in range(0, len(keys), ORDERS_AT_ONCE):
-            await home.propose(erasure.File(tenant, keys[i : i + ORDERS_AT_ONCE], suppression))
+            suppression = erasure.ONE_SOURCE if request.suppress else False
+            filed = [erasure.WHOLE_SOURCE] if request.whole_tenant else keys
+        for i in range(0, len(filed), ORDERS_AT_ONCE):
+            await home.propose(erasure.File(tenant, filed[i : i + ORDERS_AT_ONCE], suppression))
         return pb.EraseResponse(erasures=await self._described(home, tenant, keys))
 
     async def GetErasures(

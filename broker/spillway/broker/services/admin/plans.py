@@ -6,8 +6,9 @@ export. The leader of the plan's home shard compares and stores it; see `core.sh
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import grpc
@@ -31,6 +32,7 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, shard_position, shard_token
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
+from spillway.broker.services.rpc.status import tolerating
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.plans.plan import ALLOW, REPORT, Plan, fits_level_7, parse_plan
 from spillway.v1 import plans_pb2 as pb
@@ -39,6 +41,7 @@ NO_PLAN = "none"  # the etag of a tenant without a plan
 DIGEST_CHARACTERS = 32  # of a SHA-256; each lease carries them
 # A page of ListPlans ends once it has read this much, because documents lie in the same rows.
 PAGE_READ_BYTES_MAX = 16 << 20
+COPIES_AT_ONCE = 8  # each holds the document in a request or an entry
 _NEEDS_LEVEL_8 = "a plan with a common schema, versions or named pages, or a very large one: "
 
 
@@ -121,6 +124,25 @@ class PlanHandlers:
             [line async for line in self._shards.sliced(_differences(before, plan)) if line]
         )
         return response
+
+    async def copy(self, owner: str, tenants: Sequence[str], context: Any) -> None:
+        """Gives a tenant's plan to those of some others that have none. The caller has checked
+        permissions. Raises Unavailable."""
+        stored = (await self.GetPlan(pb.GetPlanRequest(tenant=owner), context)).plan
+        if not stored.digest:
+            return
+        # Its schemas were checked when it was stored.
+        plan, document = await self._parsed(stored.document.encode())
+
+        async def copy_to(tenant: str) -> None:
+            subject, number = self._home(tenant)
+            request = pb.SetPlanRequest(tenant=tenant, document=stored.document, etag=NO_PLAN)
+            with tolerating(EtagMismatch):
+                if await self._shards.forward(number, request, object, CHANGE_SECONDS) is None:
+                    await self._set_here(request, subject, number, plan, document)
+
+        for first in range(0, len(tenants), COPIES_AT_ONCE):
+            await asyncio.gather(*map(copy_to, tenants[first : first + COPIES_AT_ONCE]))
 
     async def DeletePlan(
         self, request: pb.DeletePlanRequest, context: Any

@@ -88,10 +88,7 @@ def _lifted_from_warehouses(
     if not any(map(follows_routes, directory.destinations.values())):
         return []
     # Its path is not the target's, because whoever removes that may not think of warehouses.
-    what = (
-        "the last filter that keeps events from customers, so that warehouses without "
-        "http.warehouse_filter would load them"
-    )
+    what = "the last filter that keeps events from customers, so that warehouses would load them"
     return [Removal("filter_for_warehouses", what)]
 
 

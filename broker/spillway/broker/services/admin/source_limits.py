@@ -1,14 +1,15 @@
 """Keeps a customer from gaining anything but an empty tenant when it adds a source.
 
 Nothing that delivers or stores events knows of sources, so limits, rules and pauses apply to single
-tenants. A new source therefore gets a copy of the first source's limits, field rules and consent
-categories, and a customer whose deliveries an operator has stopped cannot add one.
+tenants. A new source therefore gets a copy of the first source's limits, tracking plan, filters
+and rules, and a customer whose deliveries an operator has stopped cannot add one.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -17,26 +18,28 @@ from spillway.broker.core.policy import TenantPolicy
 from spillway.broker.core.queue_names import (
     decode_subject,
     encode_subject,
-    plan_subject,
     split_endpoint,
 )
+from spillway.broker.core.shard.metering import KEPT_DAYS
 from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import AlreadyExists, PermissionDenied, Unavailable
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.breakers import operator_stops_now
 from spillway.broker.services.admin.convert.tenant import tenant_proto
+from spillway.broker.services.admin.plans import PlanHandlers
+from spillway.broker.services.admin.source_rules import inherited
 from spillway.broker.services.auth.audit import gather
 from spillway.broker.services.rpc.cached_sources import settings_of
 from spillway.broker.services.rpc.principal import TRUSTED, enter
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
-from spillway.contract.http.customers import operator_paths
-from spillway.contract.http.fields import RULE_LISTS
+from spillway.contract.http.origins import has_credentials, read_endpoint
 from spillway.contract.sources import split_source
 from spillway.primitives.chunks import chunks
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import GetErasuresRequest, GetErasuresResponse
-from spillway.v1.http_pb2 import Endpoint
+from spillway.v1.plans_pb2 import GetPlanRequest
+from spillway.v1.usage_pb2 import GetUsageRequest, GetUsageResponse
 
 T = TypeVar("T")
 Handler = Callable[[Any, Any], Awaitable[T]]
@@ -53,6 +56,8 @@ class SourceLimits:
         patch_tenants: Handler[pb.PatchTenantsResponse],
         describe_tenant: Handler[pb.DescribeTenantResponse],
         get_erasures: Handler[GetErasuresResponse],
+        get_usage: Handler[GetUsageResponse],
+        plans: PlanHandlers,
         now_ms: Callable[[], int],
     ) -> None:
         self._meta = meta
@@ -61,6 +66,8 @@ class SourceLimits:
         self._patch_tenants = patch_tenants
         self._describe_tenant = describe_tenant
         self._get_erasures = get_erasures
+        self._get_usage = get_usage
+        self._plans = plans
         self._now_ms = now_ms
 
     async def check_not_suspended(self, customer: str, context: Any) -> None:
@@ -84,27 +91,48 @@ class SourceLimits:
                 "be resumed"
             )
 
-    async def check_unused(self, tenant: str, context: Any) -> None:
+    async def check_unused(self, customer: str, tenant: str, context: Any) -> None:
         """Raises AlreadyExists if a tenant with a source's name is in use. It may be somebody
         else's, and the customer's link would open it."""
         request = pb.DescribeTenantRequest(tenant=tenant)
         found = await _as_node(self._describe_tenant, request, context)
         if found.shards_missing:
             raise Unavailable("some shards do not respond; retry")
-        plan = plan_subject(tenant.encode())
         directory = self._meta.directory
         if (
             any(map(_is_used, found.destinations))
             or directory.write_keys_of(tenant)
             or directory.links.of(tenant)
-            or (await settings_of(self._cache, {plan}))[plan] != UNSET
+            or await self._has_own_plan(customer, tenant, context)
+            or await self._has_credentials(found.destinations)
+            or await self._has_usage(tenant, context)
         ):
             raise AlreadyExists("names", f"{split_source(tenant)[1]!r} is taken; choose another")
 
+    async def _has_own_plan(self, customer: str, tenant: str, context: Any) -> bool:
+        """The customer's plan does not count, because it may be from an interrupted call."""
+        first, own = [
+            (await _as_node(self._plans.GetPlan, GetPlanRequest(tenant=name), context)).plan.digest
+            for name in (customer, tenant)
+        ]
+        return own not in ("", first)
+
+    async def _has_credentials(self, uses: Sequence[pb.TenantDestination]) -> bool:
+        subjects = {encode_subject(use.destination, use.tenant) for use in uses}
+        found = await settings_of(self._cache, subjects)
+        return any(has_credentials(read_endpoint(row.endpoint)) for row in found.values())
+
+    async def _has_usage(self, tenant: str, context: Any) -> bool:
+        """An idle tenant may have nothing left but its events in the archive, which a warehouse of
+        the new source would load."""
+        request = GetUsageRequest(tenant=tenant, total=True)
+        request.start_time.FromMilliseconds(max(0, self._now_ms() - (KEPT_DAYS - 1) * 86_400_000))
+        return bool((await _as_node(self._get_usage, request, context)).tenants)
+
     async def copy(self, customer: str, tenants: Sequence[str], context: Any) -> None:
-        """Gives new sources the weight, limit, storage quota, field rules and consent categories
-        that an operator has set for the customer's first source in each destination. A source keeps
-        those that an operator has set for it already."""
+        """Gives new sources the tracking plan of the customer's first source, and its limits,
+        filters and rules in each destination. A source keeps those that it has already."""
+        await _as_node(partial(self._plans.copy, customer), tenants, context)
         candidates = {
             encode_subject(destination.name, customer): destination
             async for destination in self._shards.sliced(
@@ -122,24 +150,18 @@ class SourceLimits:
     async def _copy_rules(
         self, destination: Destination, first: TenantSettings, tenants: Sequence[str], context: Any
     ) -> None:
-        endpoint = Endpoint.FromString(first.endpoint)
+        given = tenant_proto("", first)
         # Rules stay stored if a destination loses `http`, but no new ones can be set then.
-        lists = RULE_LISTS if destination.http is not None else ()
-        rules = {name: paths for name in lists if (paths := operator_paths(endpoint, name))}
-        mask = [f"http.{name}" for name in rules]
-        mask += ["consent_categories"] * bool(first.consent_categories)
-        if not mask:
+        if destination.http is None:
+            given.ClearField("http")
+        if not inherited(given, pb.Tenant()).ByteSize():
             return
         subjects = {encode_subject(destination.name, tenant): tenant for tenant in tenants}
-        request = pb.PatchTenantsRequest(destination=destination.name, update_mask=mask)
+        request = pb.PatchTenantsRequest(destination=destination.name)
         for subject, settings in (await settings_of(self._cache, set(subjects))).items():
-            own = Endpoint.FromString(settings.endpoint)
-            tenant = request.tenants.add(
-                name=subjects[subject],
-                consent_categories=settings.consent_categories or first.consent_categories,
-            )
-            for name, paths in rules.items():
-                getattr(tenant.http, name).extend(dict.fromkeys((*getattr(own, name), *paths)))
+            patch = inherited(given, tenant_proto("", settings))
+            patch.name = subjects[subject]
+            request.tenants.append(patch)
         await _as_node(self._patch_tenants, request, context)
 
     async def _copy_to(

@@ -62,17 +62,20 @@ class SourceHandlers:
             raise PermissionDenied(f"{current().name} may not add sources")
         if link is not None and len(request.names) > 1:
             raise RequestError("names", "may have only one entry for a portal link")
+        if link is not None and request.inherit:
+            raise PermissionDenied("inherit: only an operator can set this; leave it out")
         self._meta.require(features.SOURCES, "sources: ")
 
         sources = await self._lists.of(customer)
-        tenants = [join_source(customer, name) for name in new_among(sources, request.names)]
+        heirs = new_among({} if request.inherit else sources, request.names)
+        tenants = [join_source(customer, name) for name in heirs]
         if not tenants:
             return pb.AddSourcesResponse()
         # This raises if the leader would refuse the names, before any limits are stored for them.
         with_added(sources, request.names, link_limit)
         if link is not None:
             await self._limits.check_not_suspended(customer, context)
-            await self._limits.check_unused(tenants[0], context)
+            await self._limits.check_unused(customer, tenants[0], context)
         # Limits and suppressions come first, so that a failure leaves no source without them.
         await self._limits.copy(customer, tenants, context)
         inherit = await self._suppressions.pass_on(customer, tenants)

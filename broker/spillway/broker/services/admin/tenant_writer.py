@@ -33,6 +33,7 @@ from spillway.broker.services.admin.convert.patches import (
 )
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.admin.convert.tenant import etag_of, tenant_proto, traits_of
+from spillway.broker.services.admin.source_rules import NewRules, SourceRules
 from spillway.broker.services.admin.tenant_store import (
     CHANGE_SECONDS,
     RowChange,
@@ -59,6 +60,7 @@ class TenantWriter:
         tenants: TenantHandlers,
         sealer: Sealer,
         mappings: MappingChecks,
+        source_rules: SourceRules,
     ) -> None:
         self._meta_leader = meta_leader
         self._shards = shards
@@ -66,6 +68,7 @@ class TenantWriter:
         self._tenants = tenants
         self._sealer = sealer
         self._mappings = mappings
+        self._source_rules = source_rules
 
     async def missing_traits(self, items: list[TenantEdit], paths: list[Path]) -> dict[str, int]:
         """Returns, by destination, the traits to add so that nodes fetch these kinds of
@@ -87,7 +90,37 @@ class TenantWriter:
         self, items: Sequence[TenantEdit], request: pb.PatchTenantsRequest, validate_only: bool
     ) -> list[pb.TenantChange]:
         """Makes or tries the changes at the leaders of the home shards, and returns the results in
-        order. `request` gives only the mask and the options."""
+        order. `request` gives only the mask and the options.
+
+        The rules that an operator adds to a customer's first source also go to its others."""
+        if self._shards.peer or request.as_customer:
+            return await self._write(items, request, validate_only)
+        found = await self._source_rules.new_in(items, parse_mask(request.update_mask))
+        if validate_only or not found:
+            changes = await self._write(items, request, validate_only)
+        else:
+            await self._write(items, request, validate_only=True)
+            # The other sources come first, because a repeated call finds no new rule once the first
+            # has it. Those that the request changes itself must wait for that.
+            named = {item.given.name for item in items}
+            for rules in found:
+                await self._pass_on(rules, [name for name in rules.sources if name not in named])
+            changes = await self._write(items, request, validate_only=False)
+            for rules in found:
+                await self._pass_on(rules, [name for name in rules.sources if name in named])
+        for rules in found:
+            changes[rules.position].differences.append(
+                f"sources: the new rules also apply to the customer's others ({len(rules.sources)})"
+            )
+        return changes
+
+    async def _pass_on(self, rules: NewRules, sources: list[str]) -> None:
+        edits = await self._source_rules.edits(rules, sources)
+        await self._write(edits, pb.PatchTenantsRequest(), validate_only=False)
+
+    async def _write(
+        self, items: Sequence[TenantEdit], request: pb.PatchTenantsRequest, validate_only: bool
+    ) -> list[pb.TenantChange]:
         paths = parse_mask(request.update_mask)
         masks_mapping = any(field.name == "mapping" for path in paths for field in path.fields)
         changes: dict[int, pb.TenantChange] = {}

@@ -50,7 +50,7 @@ from spillway.client import (
 from spillway.contract.http.customers import value_part
 from spillway.contract.http.origins import has_credentials
 from spillway.contract.limits import ENDPOINT_SUFFIXES, TENANT_WRITE_KEYS_MAX
-from spillway.contract.sources import SOURCES_MAX, split_source
+from spillway.contract.sources import SOURCES_MAX, join_source, split_source
 
 T = TypeVar("T")
 # Calls about single tenants that are under way at a time. Each waits for a commit, and a node lets
@@ -138,6 +138,7 @@ class SegmentImport:
             list
         )  # of sources, by customer
         self._plans: dict[tuple[str, Blocking], _Plan] = {}
+        self._with_plans: set[str] = set()  # the tenants that had a plan before this import
         self._new: list[Connection] = []
         self._changed: list[Connection] = []
 
@@ -160,6 +161,7 @@ class SegmentImport:
         digests = {
             plan.tenant: plan.digest async for plan in admin.list_plans(timeout=CALL_SECONDS)
         }
+        self._with_plans = set(digests)
         taken = await self._taken_targets(offered)
         for tenant, source in self._sources.items():
             is_known = tenant in subscribers
@@ -203,7 +205,12 @@ class SegmentImport:
         admin, sources = self._admin, self._sources_to_import()
 
         async def add_sources(customer: str) -> None:
-            await admin.add_sources(customer, self._names_to_add[customer])
+            names = self._names_to_add[customer]
+            await admin.add_sources(customer, names)
+            # New sources get a copy of the customer's plan, but the export says which each has.
+            for tenant in (join_source(customer, name) for name in names):
+                if customer in self._with_plans and tenant not in self._with_plans:
+                    await admin.delete_plan(tenant)
 
         async def add_keys(source: _Source) -> None:
             for secret in source.new_keys:

@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked, identifies, keys_in
-from spillway.v1.message_pb2 import Message
-
-
-def body(payload: str) -> bytes:
-    return Message(payload=payload.encode()).SerializeToString()
+from spillway.broker.runtime.jobs.erasure.linked_keys import add_linked
+from spillway.contract.identity_links import identifies, keys_in
 
 
 @pytest.mark.parametrize(
@@ -24,7 +20,7 @@ def body(payload: str) -> bytes:
     ],
 )
 def test_strings_and_numbers_are_ids(payload, keys):
-    assert keys_in(body(payload)) == keys
+    assert keys_in(payload.encode()) == keys
 
 
 @pytest.mark.parametrize(
@@ -36,7 +32,7 @@ def test_strings_and_numbers_are_ids(payload, keys):
     ],
 )
 def test_a_key_is_identified_only_as_a_user_id(payload, identified):
-    assert identifies(body(payload), "ada") is identified
+    assert identifies(payload.encode(), "ada") is identified
 
 
 @pytest.mark.parametrize(("users", "kept"), [(0, 8001), (1, 8001), (4000, 3), (8001, 1)])

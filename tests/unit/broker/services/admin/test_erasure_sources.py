@@ -129,12 +129,29 @@ async def test_an_inherited_suppression_is_not_lifted_in_one_source(world):
     assert await accepting(world, "t", "t~new") == ["t"]
 
 
-async def test_an_erased_source_inherits_again_when_it_is_added_again(world):
+@pytest.mark.parametrize("erased", [{"one_source": True}, {"tenant": "t~new"}])
+@pytest.mark.parametrize(("method", "key"), [("LiftSuppressions", "ada"), ("Erase", "")])
+async def test_suppressions_outlast_the_erasure_of_one_source(world, erased, method, key):
     await call(world, "Erase", suppress=True)
     await add(world)
-    await call(world, "Erase", "", tenant="t~new")
-    await add(world)
-    assert await accepting(world, "t~new") == []
+    await world.put("d", b"old", tenant=erased.get("tenant", "t"), key="bob")
+    await call(world, "Erase", "", **erased)
+    assert await deliver(world) == []
+    await add(world, "later")
+    tenants = ["t", "t~later", "t~new"]
+    assert await accepting(world, *tenants) == []
+    assert await accepting(world, *tenants, key="bob") == tenants
+    assert all(one.suppressed for one in await call(world, "GetErasures"))
+
+    await call(world, method, key, by_customer=True)
+    assert await accepting(world, *tenants) == tenants
+
+
+@pytest.mark.parametrize("tenant", ["alone", "t~stranger"])
+async def test_erasing_a_tenant_without_other_sources_ends_its_suppressions(customer, tenant):
+    await call(customer, "Erase", tenant=tenant, suppress=True)
+    await call(customer, "Erase", "", tenant=tenant, one_source=True)
+    assert await accepting(customer, tenant) == [tenant]
 
 
 async def test_the_sources_of_a_customer_without_suppressions_are_not_screened(customer):

@@ -280,7 +280,8 @@ async def test_the_filter_that_warehouses_follow_goes_only_if_it_is_named(hub):
     await route(hub, {"destination": "archive"}, offered)
     request = pb.UpdateRouteRequest(route={"source": "s", "targets": [{"destination": "archive"}]})
     request.remove.append("targets.a")
-    with pytest.raises(Refused, match="warehouse_filter would load them"):
+    await change_warehouse(hub, warehouse_filter="key != 'other'")
+    with pytest.raises(Refused, match="warehouses would load them"):
         await hub.ask("UpdateRoute", request)
     request.remove.append("filter_for_warehouses")
     await hub.ask("UpdateRoute", request)

@@ -157,7 +157,7 @@ export const erase = (tenant, otherSources = []) => ({
       label: "Users",
       lines: 3,
       required: typed.whole_tenant !== "true",
-      help: "The users' ordering keys, one per line",
+      help: "The users' ordering keys, one per line. Include anonymous ids, as delivered events are not searched for them",
     },
     ...(otherSources.length ? [sourcesField(tenant, otherSources)] : []),
     {

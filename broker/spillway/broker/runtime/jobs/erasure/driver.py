@@ -158,11 +158,12 @@ class Driver:
         number_min = 0 if whole is None else whole.number
         orders = [
             pb.StepOrder(
-                key=record.key.decode(),
+                key="" if digest == erasure.WHOLE else record.key.decode(),
                 digest=digest,
                 number=max(record.number, number_min),
                 suppress=bool(record.suppress),
                 one_source=record.suppress == erasure.ONE_SOURCE,
+                keeps_suppressions=record.key == erasure.WHOLE_SOURCE,
             )
             for digest, record in records
         ]

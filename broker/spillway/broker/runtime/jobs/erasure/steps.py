@@ -36,8 +36,6 @@ from spillway.broker.runtime.destinations.tenant_tables import TenantTables, war
 from spillway.broker.runtime.jobs.erasure.finder import DESTINATIONS_PAGE, Finder, Found
 from spillway.broker.runtime.jobs.erasure.linked_keys import (
     add_linked,
-    identifies,
-    keys_in,
     share_of,
 )
 from spillway.broker.runtime.jobs.erasure.warehouses import last_sync_request, waits_for_last_sync
@@ -50,7 +48,9 @@ from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.breakers import Breakers
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.runtime.replica.shards import Shards
+from spillway.contract.identity_links import identifies, keys_in
 from spillway.peer.v1 import erasure_service_pb2 as pb
+from spillway.v1.message_pb2 import Message
 
 # An entry with this many orders, or this many removals, takes about a millisecond to apply.
 ORDERS_AT_ONCE = 32
@@ -266,7 +266,9 @@ class Steps:
                     unsubscribed.append(led.shard)
             elif request.step == pb.STEP_UNBLOCK:
                 await self._note_in_tables(led, name, orders, warehouses)
-                await self._unblock(led, name, orders, response)
+                keeps = any(order.keeps_suppressions for order in request.orders)
+                kind = erasure.UnblockSource if keeps else erasure.Unblock
+                await self._unblock(led, name, orders, response, kind)
             elif request.step == pb.STEP_COUNT:
                 await self._count(led, name, list(by_key), response)
             elif request.step == pb.STEP_FIND_SUPPRESSIONS and orders:
@@ -401,7 +403,12 @@ class Steps:
             await led.change_tables([change])
 
     async def _unblock(
-        self, led: LedShard, tenant: str, orders: list[erasure.Order], response: pb.TakeStepResponse
+        self,
+        led: LedShard,
+        tenant: str,
+        orders: list[erasure.Order],
+        response: pb.TakeStepResponse,
+        kind: type[erasure.Unblock],
     ) -> None:
         """Takes the last step in one shard, and adds what its marks have counted to the
         response."""
@@ -415,7 +422,7 @@ class Steps:
         with led.shard.erasures.ending(name):
             await self._redact(led, tenant, orders)
             for entry_orders in _in_entries(orders):
-                await led.propose(erasure.Unblock(name, entry_orders))
+                await led.propose(kind(name, entry_orders))
                 for order, result in zip(entry_orders, results, strict=False):
                     if (mark := erasures.mark(name, order.digest)) is not None:
                         # `driver` stores these counts in the erasure's record, as the report of
@@ -551,11 +558,12 @@ class Steps:
         linked: dict[bytes, dict[str, None]] = {key: {} for key in keys}
 
         def read(key: bytes, body: bytes) -> None:
+            payload = Message.FromString(body).payload
             # The command line spares a linked key with this flag, as it may be another person's.
-            results[key].identified = results[key].identified or identifies(body, key.decode())
+            results[key].identified = results[key].identified or identifies(payload, key.decode())
             if len(linked[key]) <= share_of(len(keys)):
                 linked[key].update(
-                    dict.fromkeys([other for other in keys_in(body) if other.encode() != key])
+                    dict.fromkeys([other for other in keys_in(payload) if other.encode() != key])
                 )
 
         def counted(page: list[Found]) -> list[Found]:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.contract.event_names import choice_in, is_chosen, patterns_in
 from spillway.contract.warehouses import EVENT_TABLES_DEFAULT
+from spillway.contract.withholding import ALL_EVENTS
 from spillway.v1.admin_service_pb2 import HttpTarget
 
 _MISSING = "events that earlier syncs have left out stay missing; to load them"
@@ -45,10 +46,12 @@ def tenant_reloads(
 def destination_reloads(field: str, old: HttpTarget, new: HttpTarget) -> list[str]:
     """Returns a warning for each setting of a warehouse that may now let it load more."""
     old_routes, new_routes = {*old.warehouse_routes}, {*new.warehouse_routes}
-    # An empty setting stands for a default, which may let other events pass than any value.
+    old_filter, new_filter = old.warehouse_filter, new.warehouse_filter
     widened = {
+        # An empty list stands for a default, which may let other events pass than any value.
         "warehouse_routes": not new_routes <= old_routes if new_routes else bool(old_routes),
-        "warehouse_filter": old.warehouse_filter not in ("true", new.warehouse_filter),
+        "warehouse_filter": old_filter not in (ALL_EVENTS, new_filter)
+        and (bool(old_filter) or new_filter == ALL_EVENTS),
     }
     how = "reload each tenant by changing its http.values.since"
     warnings = [
