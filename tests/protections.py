@@ -9,4 +9,12 @@ ALL_PROTECTIONS = (
     "keep_delivered",
 )
 # The same for a change of a tenant.
-WHOLE_TENANT = ("http", "events", "filter", "disabled", "consent_categories", "subscriptions")
+WHOLE_TENANT = (
+    "http",
+    "events",
+    "filter",
+    "disabled",
+    "consent_categories",
+    "subscriptions",
+    "deleted",
+)

@@ -8818,7 +8818,8 @@ type PatchTenantsRequest struct {
 	// The paths of what is meant to go, such as "http.url", "events" or "subscriptions.crm". Without
 	// this, a change is refused if the tenant's messages would go to the destination's URL or with its
 	// credentials in place of the tenant's own. So is a replacement of the tenant, of its `http` or
-	// of its subscriptions that leaves out a URL, a protection or a customer's choice.
+	// of its subscriptions that leaves out a URL, a protection or a customer's choice. With "deleted",
+	// a replacement or a change `from_file` may bring back an endpoint that was deleted.
 	Remove []string `protobuf:"bytes,10,rep,name=remove,proto3" json:"remove,omitempty"`
 	// Applies a tenant's new filters to its waiting messages, too, which deletes those that no longer
 	// match. Changing a subscription never deletes messages.

@@ -5117,7 +5117,8 @@ class PatchTenantsRequest(_message.Message):
         """The paths of what is meant to go, such as "http.url", "events" or "subscriptions.crm". Without
         this, a change is refused if the tenant's messages would go to the destination's URL or with its
         credentials in place of the tenant's own. So is a replacement of the tenant, of its `http` or
-        of its subscriptions that leaves out a URL, a protection or a customer's choice.
+        of its subscriptions that leaves out a URL, a protection or a customer's choice. With "deleted",
+        a replacement or a change `from_file` may bring back an endpoint that was deleted.
         """
 
     @_builtins.property

@@ -71,7 +71,7 @@ class Hub:
         endpoint = self.warehouse.endpoint
         endpoint = replace(endpoint, values={**endpoint.values, **values})
         await self.admin.update_tenants(
-            self.name, [Tenant(self.name, endpoint, events=events)], remove=["events"]
+            self.name, [Tenant(self.name, endpoint, events=events)], remove=["events", "deleted"]
         )
 
     async def send(self, call, key="ada", tenant=None, route=None, **options):

@@ -224,7 +224,7 @@ _MESSAGE_3 = struct.Struct("<BQQQQ")
 _SETTINGS_VERSION: Final = 4
 # Each older version, with how many fields of `TenantSettings` it has. Version 1 came with feature
 # level 4. Version 2 (level 5) adds the fields from `etag` on, version 3 (level 7) those from
-# `consent_categories` on, and version 4 (level 9) `customer_choices`.
+# `consent_categories` on, and version 4 (level 9) those from `customer_choices` on.
 _SETTINGS_FIELDS: Final = ((1, 8), (2, 13), (3, 15))
 _DEDUP_VALUE: Final = struct.Struct(">QQ")
 _MINUTE = struct.Struct(">I")
@@ -376,6 +376,11 @@ def encode_settings(settings: TenantSettings) -> bytes:
 def decode_settings(value: bytes) -> TenantSettings:
     """Returns a tenant's settings; UNSET for an empty value. Raises CorruptEntry."""
     return decode_row(TenantSettings, value) if value else UNSET
+
+
+def has_settings(value: bytes) -> bool:
+    """Returns whether a tenant's row exists, and is no tombstone. Raises CorruptEntry."""
+    return bool(value) and not decode_settings(value).is_tombstone
 
 
 def numbered_key(kind: bytes, subject: Subject, number: int) -> bytes:

@@ -76,6 +76,15 @@ class TenantSettings(
     # Version 4: the subscriptions whose events or filter a customer has chosen, sorted. An empty
     # name stands for the tenant's own.
     customer_choices: tuple[str, ...] = ()
+    # What was deleted, until the tenant has a receiver again.
+    deleted: Literal["", "url", "endpoint"] = ""
+
+    @property
+    def is_tombstone(self) -> bool:
+        """Whether the row only remembers a deletion. To clients, such a tenant has no settings."""
+        if self.deleted != "endpoint":
+            return False
+        return msgspec.structs.replace(self, version=UNSET.version, etag=0, deleted="") == UNSET
 
     def stops(self, tenancy: Tenancy) -> bool:
         """Returns whether nothing may be delivered to the tenant: it is disabled, or it has no URL

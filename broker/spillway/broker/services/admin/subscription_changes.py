@@ -18,6 +18,7 @@ from spillway.broker.services.admin.convert.changed_tenant import (
     TenantEdit,
 )
 from spillway.broker.services.admin.convert.patches import (
+    WHOLE,
     Path,
     patched,
     subscriptions_in,
@@ -111,6 +112,7 @@ class SubscriptionChanges:
         # targets may be new. Without a mask, only the given fields of those rows change.
         merge = copy_with(request, existing_only=False)
         merge.ClearField("update_mask")
+        merge.from_file |= paths is WHOLE  # A replacement may be just as outdated.
         edits = [in_target.item for in_target in target_changes]
         tried = await self._writer.write(edits, merge, validate_only=True)
         # A subscription may bring a mapping's filter, or values that one reads.

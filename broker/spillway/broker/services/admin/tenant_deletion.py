@@ -16,6 +16,7 @@ from spillway.broker.core import features
 from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.queue_names import encode_subject
+from spillway.broker.core.rows import has_settings
 from spillway.broker.core.tenant_settings import CREDENTIALS, FIELD_RULES, TenantSettings
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.destinations.warehouses import needs_of, warehouse_of
@@ -177,7 +178,7 @@ class TenantDeletion:
                 {subjects[i]: partial(delete, request.tenants[i]) for i in positions},
                 subscriptions=isinstance(place, Route),
             )
-            counts.extend(bool(old) for old, _ in rows)
+            counts.extend(has_settings(old) for old, _ in rows)
 
         async def there(leader: str, positions: list[int]) -> None:
             part = pb.DeleteTenantsRequest(

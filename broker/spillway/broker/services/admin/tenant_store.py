@@ -210,7 +210,7 @@ class TenantStore:
                 features.PATTERNS, "events: an entry with * is a pattern; "
             )
         if not self._context.feature(features.CUSTOMER_CHOICES):
-            new = replace(new, customer_choices=())
+            new = replace(new, customer_choices=(), deleted="")
         # A request cannot set when and why a tenant was disabled. Both are carried over until it is
         # enabled.
         if old is not None and old.disabled_ms:

@@ -15,7 +15,7 @@ from functools import partial
 from spillway.broker.core import features
 from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of
-from spillway.broker.core.rows import decode_settings
+from spillway.broker.core.rows import decode_settings, has_settings
 from spillway.broker.runtime.validation.mapping_checks import Check, MappingChecks
 from spillway.broker.services.admin.convert.aws_roles import new_external_id
 from spillway.broker.services.admin.convert.changed_tenant import (
@@ -144,7 +144,7 @@ class TenantWriter:
                 changes[i].signing_secrets[items[i].place_name] = items[i].spare_secret
             # After a dry run, the etag is that of what is still stored.
             row = rows.old if validate_only else rows.new
-            if self._meta_leader.meta.feature(features.PATCHES) and row:
+            if self._meta_leader.meta.feature(features.PATCHES) and has_settings(row):
                 changes[i].etag = etag_of(decode_settings(row))
 
         async def here(shard: int, positions: list[int]) -> None:

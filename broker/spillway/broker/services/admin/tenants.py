@@ -20,7 +20,7 @@ from spillway.broker.core.queue_names import (
     encode_subject,
     tenant_of,
 )
-from spillway.broker.core.rows import decode_settings
+from spillway.broker.core.rows import decode_settings, has_settings
 from spillway.broker.errors import NotFound
 from spillway.broker.runtime.cpu.spare_time import SCAN_PAGE
 from spillway.broker.services.admin.convert.endpoints import hide_secrets
@@ -83,7 +83,8 @@ class TenantHandlers:
         number = shard_of_tenant(subject, self._shards.count)
         await self._shards.find(number)
         row = self._shards.led_here(number).state.settings.get(subject)
-        return pb.GetTenantResponse(tenant=self._proto(request.tenant, row) if row else None)
+        tenant = self._proto(request.tenant, row) if has_settings(row) else None
+        return pb.GetTenantResponse(tenant=tenant)
 
     async def ListTenants(
         self, request: pb.ListTenantsRequest, context: Any
@@ -154,6 +155,8 @@ class TenantHandlers:
         async for subject, row in self._shards.sliced(
             self._rows_after(number, encode_destination(request.destination), Subject(after))
         ):
+            if not has_settings(row):
+                continue
             tenant = self._proto(tenant_of(subject).decode(), row)
             # This leaves out keys that were not asked for, even for an admin. It is not the check
             # of permissions, which `ListTenants` makes.

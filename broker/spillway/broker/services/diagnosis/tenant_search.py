@@ -224,7 +224,7 @@ class TenantSearch:
         if (home := self._home(subject)) is None:
             return
         # A destination without traits has never had tenant settings.
-        if known.traits and (row := home.state.settings.get(subject)):
+        if known.traits and rows.has_settings(row := home.state.settings.get(subject)):
             settings = rows.decode_settings(row)
             overview = self._overview_of(subject)
             # Without this flag, `tenant_overview` would add the needs of a tenant that has set

@@ -176,3 +176,53 @@ async def test_after_a_deletion_nothing_goes_to_the_shared_url(hub):
     await hub.admin("DeleteEndpoint", pb.DeleteEndpointRequest(destination="d", tenant="t"))
     await hub.put("d", b"later")
     assert not await hub.take(hub.consumer(10))
+
+
+async def apply_file(hub, place, tenant, merge, *remove):
+    fields = {"destination": place, "tenants": [tenant], "remove": remove}
+    if merge:
+        return await hub.admin("PatchTenants", pb.PatchTenantsRequest(**fields, from_file=True))
+    return await hub.admin("UpdateTenants", pb.UpdateTenantsRequest(**fields))
+
+
+@pytest.mark.parametrize("merge", [False, True])
+@pytest.mark.parametrize("place", ["d", "r"])
+@pytest.mark.parametrize("shared", [{"url_per_tenant": True}, SECOND])
+async def test_an_older_export_brings_back_no_deleted_endpoint(hub, shared, place, merge):
+    await hub.change(http=shared, policy={"tenant_endpoints_max": 2})
+    await subscribe(hub, http=FIRST)
+    exported = await read(hub, place)
+    exported.etag = ""
+    await hub.admin("DeleteEndpoint", pb.DeleteEndpointRequest(destination="d", tenant="t"))
+
+    # At a shared URL, a replacement must also name the stop of deliveries.
+    with pytest.raises(Refused, match=r"was deleted.*\(--remove deleted\)"):
+        await apply_file(hub, place, exported, merge, "disabled")
+    assert not (await read(hub, "d")).http.url and not (await read(hub, "r")).subscriptions
+    await apply_file(hub, place, exported, merge, "disabled", "deleted")
+    await apply_file(hub, place, exported, merge)
+    now = await read(hub, place)
+    assert (now.http, now.subscriptions) == (exported.http, exported.subscriptions)
+
+
+async def test_an_older_export_brings_back_no_url_that_its_customer_has_removed(hub):
+    await hub.admin("CreateEndpoint", creation(FIRST, as_customer=True))
+    removal = pb.PatchTenantsRequest(
+        destination="d", tenants=[{"name": "t"}], update_mask=["http.url"], as_customer=True
+    )
+    await hub.admin("PatchTenants", removal)
+    with pytest.raises(Refused, match="was deleted"):
+        await apply_file(hub, "d", {"name": "t", "http": FIRST}, merge=False)
+
+
+async def test_the_memory_of_a_deletion_is_no_setting(hub):
+    await subscribe(hub, http=FIRST)
+    deletion = pb.DeleteEndpointRequest(destination="d", tenant="t")
+    await hub.admin("DeleteEndpoint", deletion)
+    assert not (await read(hub, "d")).name
+    assert not (await hub.admin("ListTenants", pb.ListTenantsRequest(destination="d"))).tenants
+    with pytest.raises(Refused, match="has no endpoint"):
+        await hub.admin("DeleteEndpoint", deletion)
+    tenant = {"name": "t", "http": SECOND, "must_not_exist": True}
+    request = pb.PatchTenantsRequest(destination="d", tenants=[tenant])
+    assert (await hub.admin("PatchTenants", request)).changes[0].created

@@ -17,7 +17,7 @@ from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.earlier_filters import earlier_filters
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.queue_names import Subject, encode_subject
-from spillway.broker.core.rows import decode_settings
+from spillway.broker.core.rows import decode_settings, has_settings
 from spillway.broker.core.tenant_settings import DISCONNECTED, UNSET, TenantSettings
 from spillway.broker.errors import (
     AlreadyExists,
@@ -34,6 +34,7 @@ from spillway.broker.services.admin.convert.customer_parts import (
     check_further_endpoint,
     keep_marks,
 )
+from spillway.broker.services.admin.convert.deleted_endpoints import check_revival, with_deletion
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.broker.services.admin.convert.endpoint_steps import (
     check_unused,
@@ -139,9 +140,12 @@ def stored_settings(
     request: pb.PatchTenantsRequest,
     paths: list[Path],
     old: TenantSettings | None,
-) -> TenantSettings | None:
-    """Returns a tenant's settings after a change, as they are stored, or None if it has none left.
-    Raises RequestError, PermissionDenied, or Unavailable during an upgrade."""
+) -> TenantSettings:
+    """Returns a tenant's settings after a change, as they are stored. Raises RequestError,
+    PermissionDenied, or Unavailable during an upgrade."""
+    stored = old or UNSET
+    if stored.is_tombstone:
+        old = None
     _check_conditions(item, request, old)
     # An etag shows that the caller has read what the customer has chosen.
     may_be_outdated = (paths is WHOLE or request.from_file) and not item.given.etag
@@ -155,7 +159,7 @@ def stored_settings(
     if isinstance(item.place, Route):
         return with_choices(_new_subscriptions(item, request, paths, old or UNSET))
     if item.step == pb.ENDPOINT_STEP_DISCONNECT and not item.given.http.ByteSize():
-        return disconnected(old or UNSET)
+        return disconnected(stored)
 
     place, owner = item.place, Owner(item.place.name, item.given.name)
     target = pb.HttpTarget() if place.http is None else http_proto(place.http, secrets=True)
@@ -170,8 +174,9 @@ def stored_settings(
             item = item._replace(given=sealer.recognized(owner, item.given, old))
         new = with_choices(_new_settings(item, place, target, request, paths, old))
         new = _after_step(item, new)
-    if new is None:
-        return None
+        if may_be_outdated and not request.as_customer:
+            check_revival(item.field, target, stored, new, item.step, request.remove)
+        new = with_deletion(target, stored, new, item.step, by_customer=request.as_customer)
     new = sealer.tenant(
         item.field, owner, new, old, public_values(needs_of(place)), item.external_id
     )
@@ -451,7 +456,7 @@ def described(
     the audit log, and the CLI calls it unchanged. `warnings.backlog_changes` learns from them
     whether a dry run must warn of deleted messages.
     """
-    change = pb.TenantChange(created=not old_row)
+    change = pb.TenantChange(created=not has_settings(old_row))
     old = decode_settings(old_row)
     new = decode_settings(new_row)
     if isinstance(item.place, Route):
@@ -471,7 +476,7 @@ def described(
         # An empty limit differs from an unset one, but in no single field. That change gets a
         # general line.
         change.differences.extend(
-            differences(before, tenant) or (["policy: changed"] if old_row else [])
+            differences(before, tenant) or ([] if change.created else ["policy: changed"])
         )
         change.warnings.extend(roles.advice("http", tenant.http, before.http))
         # A change of `since` begins a reload.

@@ -42,9 +42,8 @@ def disconnected(settings: TenantSettings) -> TenantSettings:
 
 def deleted(
     field: str, old: TenantSettings, *, by_customer: bool, shared_url: bool
-) -> TenantSettings | None:
-    """Returns what remains of a tenant's settings without its endpoint, or None if nothing does.
-    Raises PermissionDenied."""
+) -> TenantSettings:
+    """Returns what remains of a tenant's settings without its endpoint. Raises PermissionDenied."""
     endpoint = read_endpoint(old.endpoint)
     remove_guard(endpoint)
     if by_customer and (parts := operator_parts_of(endpoint)):
@@ -68,8 +67,7 @@ def deleted(
         limit=old.limit,
         retention=old.retention,
         consent_categories=old.consent_categories,
+        deleted="endpoint",
     )
     # Events that still come must not go to the URL that all tenants share.
-    if shared_url:
-        return disconnected(rest)
-    return None if rest == UNSET else rest
+    return disconnected(rest) if shared_url else rest
