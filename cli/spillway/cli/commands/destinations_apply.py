@@ -120,6 +120,18 @@ async def _check_all(admin: Admin, file: _File) -> None:
         raise refusals[0]
 
 
+async def differing(admin: Admin, path: Path, wanted: Mapping[str, Destination]) -> list[str]:
+    """Returns the names of a file's destinations that applying it would create, change or fail
+    on."""
+    validator, file = Validator(admin, dry_run=False), _File(path, wanted, {})
+    places, names = iter(wanted.items()), list[str]()
+    # Unlike `_in_batches`, this goes on after a refusal.
+    while chunk := list(islice(places, BATCH_DESTINATIONS)):
+        batch = await _apply(admin, file, chunk, validator, for_programs=False)
+        names += [applied.name for applied in batch if applied.result != "unchanged"]
+    return names
+
+
 class _Applied(NamedTuple):
     """Says what became of one destination."""
 

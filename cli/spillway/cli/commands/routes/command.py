@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from spillway.cli.commands.destinations_apply import differing
 from spillway.cli.commands.dry_run import Validator
 from spillway.cli.commands.routes.order import targets_first
 from spillway.cli.frame.running import command
@@ -286,8 +287,8 @@ async def apply(
     """Applies the routes in a file, and shows what changed.
 
     The file may list routes in any order, and routes that it omits are left unchanged. A missing
-    destination is created if a route needs it and the file defines it. If any route is rejected,
-    nothing is changed.
+    destination is created if a route needs it and the file defines it. Other destinations that
+    differ from the file are only listed. If any route is rejected, nothing is changed.
 
     A route is rejected if it leaves out a target that has subscribers, or a target's filter or
     by_subscription, unless --remove names that, as in targets.crm or targets.crm.filter."""
@@ -321,10 +322,37 @@ async def apply(
                 _print_changes(old.targets if old is not None else (), wanted.targets)
                 if (was := old.dedup_window if old is not None else None) != wanted.dedup_window:
                     say(f"  dedup_window: {_window(was)} -> {_window(wanted.dedup_window)}")
+        if text := await _unapplied_destinations(admin, file, tables, routes.values(), dry_run):
+            (say if output is Output.TABLE else remark)(text)
     finally:
         if output is Output.JSON:
             print_json(done)
     return 0
+
+
+async def _unapplied_destinations(
+    admin: Admin, file: Path, tables: Any, routes: Iterable[Route], dry_run: bool
+) -> str:
+    """Says which destinations still differ from the file, or returns "" if none does."""
+    from spillway.client import SpillwayError
+    from spillway.client.files.policy_file import load_destinations
+
+    if not tables.get("destination"):
+        return ""
+    remedy = f"apply them: {program()} destination apply -f {quoted(str(file))}"
+    try:
+        wanted = load_destinations(file, tables)
+        # A dry run has not created these, but has said that it would.
+        created = await _missing_destinations(admin, file, tables, routes) if dry_run else {}
+        rest = {where: one for where, one in wanted.items() if where not in created}
+        names = await differing(admin, file, rest)
+    except SpillwayError as error:  # The routes are applied, so this must not fail the command.
+        return f"the file's destinations could not be compared ({error}); {remedy}"
+    if not names:
+        return ""
+    more = f" and {len(names) - LISTED_MAX} more" if len(names) > LISTED_MAX else ""
+    listed = ", ".join(names[:LISTED_MAX]) + more
+    return f"destinations that differ from the file, and are not applied: {listed}; {remedy}"
 
 
 async def _apply(
