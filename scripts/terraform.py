@@ -378,7 +378,7 @@ def resources() -> dict[str, Attribute]:
             "secrets_version",
             kinds.COUNT,
             "Change this number to send the write-only attributes again, and to remove secrets "
-            "that are no longer in the configuration",
+            "that are no longer in the configuration. `remove` must name those",
             default=1,
         ),
         attribute(

@@ -38,7 +38,7 @@ func (a *attribute) nameLostRules(values, prior object) error {
 	return nil
 }
 
-// emptied returns the paths at which an object has "", [], false or a duration of 0.
+// emptied returns the paths at which an object has "", [], {}, false or a duration of 0.
 func (a *attribute) emptied(config object, prefix string) (paths []any) {
 	for _, child := range a.Attributes {
 		value, at := config[child.Name], prefix+child.Name
@@ -50,7 +50,7 @@ func (a *attribute) emptied(config object, prefix string) (paths []any) {
 			}
 		case value == "" || value == false || isList && len(list) == 0 || child.Kind == kindSeconds && value == "0":
 			paths = append(paths, at)
-		case child.Kind == kindObjectMap && objectOf(value) != nil && len(objectOf(value)) == 0:
+		case (child.Kind == kindObjectMap || child.Kind == kindTable) && objectOf(value) != nil && len(objectOf(value)) == 0:
 			paths = append(paths, at)
 		case child.Kind == kindObjectMap && child.Shared:
 			for key, one := range objectOf(value) {

@@ -110,7 +110,7 @@ func (a *attribute) plannedSecrets(config, prior, plan object, diags *diag.Diagn
 	}
 	if strays != nil {
 		diags.AddAttributeWarning(path.Root(secretsVersion), "Stored secrets are not in the configuration", fmt.Sprintf(
-			"These stay in use: %s. To remove them, raise %s.", strings.Join(strays, ", "), secretsVersion))
+			"These stay in use: %s. To remove them, raise %s, and name them in `%s`.", strings.Join(strays, ", "), secretsVersion, removeAttribute))
 	}
 	return sortedNames(names)
 }

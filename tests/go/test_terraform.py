@@ -659,6 +659,7 @@ async def test_secrets_change_only_when_asked(tofu: Tofu, client: Client) -> Non
 
     destination["http"]["headers"]["New"] = "n1"  # needs no new version, and changes no other
     own["secrets_version"] = customer["secrets_version"] = 2
+    own["remove"] = ["http.headers.By-Hand"]
     apply()
     assert await https() == [
         replace(before[0], headers={"A": "a1", "B": "b1", "New": "n1"}),
@@ -666,6 +667,9 @@ async def test_secrets_change_only_when_asked(tofu: Tofu, client: Client) -> Non
         before[2],
     ]
     destination["secrets_version"] = 2
+    tofu.write(destination={"d": destination}, tenant={"own": own, "customer": customer})
+    assert "http.headers.B" in str(tofu.errors("plan"))
+    destination["remove"] = ["http.headers.B"]
     assert apply() == {"destination.d": "update"}
     assert (await https())[0] == replace(before[0], headers={"A": "a2", "New": "n1"})
     assert SECRET.encode() not in tofu.stored_bytes()

@@ -160,9 +160,9 @@ class DestinationHandlers:
             check_replacement(before, wanted)
             # With an outdated etag, the caller should read again rather than confirm a removal.
             if before is None or etag in (0, before.revision):
-                removals = destination_removals(before, wanted, self._now_ms() / 1000)
-                check_removals("destination", removals, request.remove)
                 move = request.destination.move_credentials
+                removals = destination_removals(before, wanted, self._now_ms() / 1000, move=move)
+                check_removals("destination", removals, request.remove)
                 sealed = replacement(self._sealer, before, wanted, request.remove, move=move)
             else:
                 sealed = self._sealer.destination(wanted, before)

@@ -152,9 +152,10 @@ class DryRun:
         self._meta_leader.meta.check_level(wanted)
         await self._mappings.check_destination(given.http)
         check_replacement(before, wanted)
-        removals = destination_removals(before, wanted, self._now_ms() / 1000)
+        move = given.move_credentials
+        removals = destination_removals(before, wanted, self._now_ms() / 1000, move=move)
         check_removals("destination", removals, remove)
-        wanted = replacement(self._sealer, before, wanted, remove, move=given.move_credentials)
+        wanted = replacement(self._sealer, before, wanted, remove, move=move)
         stored = stored_destination(
             _applied(copy, d.PutDestination("", 0, wanted, create=True, replace=True, etag=0)),
             wanted,

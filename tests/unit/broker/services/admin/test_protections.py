@@ -14,6 +14,7 @@ from tests.unit.broker.node_world import Refused
 
 URL = {"url": "https://receiver.example/"}
 SECRET = new_signing_secret()
+LOGIN = {"token_url": "https://login.example/", "client_id": "me", "client_secret": "hush"}
 WAREHOUSE = {"warehouse": "postgres", "url_per_tenant": True}
 
 
@@ -56,6 +57,9 @@ def naming(path):
         ("http.hash_fields", {"hash_fields": ["a"]}, {}),
         ("http.signing_secrets", {"signing_secrets": [SECRET]}, {}),
         ("http.signature", {"signature": {"header": "X-Sig"}}, {}),
+        ("http.headers.X-Key", {"headers": {"X-Key": "k", "A": "b"}}, {"headers": {"a": "c"}}),
+        ("http.values.key", {"values": {"key": "k"}}, {}),
+        ("http.oauth2", {"oauth2": LOGIN}, {}),
         ("http.svix_headers", {"svix_headers": True}, {}),
         ("http.mapping.filter", {"mapping": {"filter": "true"}}, {}),
         ("http.mapping.body", {"mapping": {"body": "{}"}}, {}),
@@ -89,6 +93,14 @@ async def test_a_setting_of_the_policy_goes_only_by_name(leader, path, value):
     with naming(path):
         await update(leader, http=URL)
     await update(leader, [path], http=URL)
+
+
+async def test_a_header_may_be_left_out_for_another_receiver_but_not_in_a_move(leader):
+    await update(leader, http=URL | {"headers": {"X-Key": "k"}})
+    other = {"url": "https://other.example/"}
+    with naming("http.headers.X-Key"):
+        await update(leader, http=other, move_credentials=True)
+    await update(leader, http=other)
 
 
 async def test_hiding_more_removes_nothing(leader):

@@ -170,6 +170,14 @@ async def test_a_replacement_names_each_choice_that_it_removes(leader, choice, p
     assert other.created and tenant.differences
 
 
+async def test_a_replacement_names_the_operators_headers_that_it_removes(leader):
+    await patch(leader, customer=False, http={"url": OLD, "headers": {"X-Key": "hush"}})
+    with pytest.raises(Refused, match=r"\(--remove http\.headers\.X-Key\)"):
+        await patch(leader, "*", customer=False, http={"url": OLD})
+    await patch(leader, "*", customer=False, http={"url": OLD}, remove=["http.headers.X-Key"])
+    assert not (await stored(leader)).http.headers
+
+
 async def test_an_old_file_does_not_bring_back_a_rotated_secret(leader):
     http = {"url": OLD, "signing_secrets": [SECRET]}
     await patch(leader, "*", customer=False, http=http)

@@ -15,9 +15,13 @@ from spillway.broker.core.tenant_settings import CREDENTIALS, FIELD_RULES, MAPPI
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.removals import Removal
 from spillway.contract.field_paths import parts_of
+from spillway.contract.http.authentication import logins_of
+from spillway.contract.http.fields import is_set
+from spillway.contract.http.origins import origin_of
 from spillway.contract.http.rotation import end_seconds
 from spillway.contract.http.sealed import signing_secret_id
 from spillway.v1.admin_service_pb2 import HttpTarget, Route
+from spillway.v1.http_pb2 import Endpoint
 
 # A refusal names this many entries of a list, so that it stays readable and fits a gRPC status.
 NAMED_MAX = 5
@@ -35,9 +39,10 @@ _HTTP_SETTINGS = {
 
 
 def destination_removals(
-    before: d.Destination | None, wanted: d.Destination, now: float
+    before: d.Destination | None, wanted: d.Destination, now: float, *, move: bool
 ) -> Iterator[Removal]:
-    """Yields what is lost if `wanted` takes the place of `before`. `now` is in seconds."""
+    """Yields what is lost if `wanted` takes the place of `before`. `now` is in seconds, and `move`
+    says that a new URL belongs to the same receiver."""
     if before is None:
         return
     old, new = before.policy, wanted.policy
@@ -60,9 +65,27 @@ def destination_removals(
     new_http = HttpTarget() if wanted.http is None else http_proto(wanted.http, secrets=True)
     yield from _of_http(old_http, new_http)
     yield from _of_signing(old_http, new_http, now)
+    # Another receiver is not meant to get the credentials; see `shared_origin`.
+    if move or origin_of(old_http.url) == origin_of(new_http.url):
+        yield from omitted_credentials(old_http, new_http)
     # As long as there is `http`, nodes keep the key.
     if wanted.http is None and old_http.hash_key:
         yield Removal("http.hash_key", "the key with which fields are hashed")
+
+
+def omitted_credentials(
+    old: HttpTarget | Endpoint, new: HttpTarget | Endpoint
+) -> Iterator[Removal]:
+    """Yields the headers, values and kinds of authentication that only `old` has. Any header or
+    value may be a credential."""
+    headers = {name.lower() for name in new.headers}
+    lost = [f"headers.{name}" for name in sorted(old.headers) if name.lower() not in headers]
+    lost += [f"values.{name}" for name in sorted({*old.values} - {*new.values, *new.secrets})]
+    lost += [login.name for login in logins_of(old) if not is_set(new, login.name)]
+    if old.tls.certificate and not new.tls.certificate:
+        lost.append("tls")
+    for path in lost:
+        yield Removal(f"http.{path}", "a setting that the receiver may need")
 
 
 def _of_http(old: HttpTarget, new: HttpTarget) -> Iterator[Removal]:

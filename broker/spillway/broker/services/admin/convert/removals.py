@@ -12,6 +12,9 @@ from typing import NamedTuple
 
 from spillway.broker.errors import RequestError
 
+# A refusal must fit a gRPC status. The next one names the rest.
+LISTED_MAX = 20
+
 
 class Removal(NamedTuple):
     """Something that a change would remove."""
@@ -30,6 +33,7 @@ def check_removals(field: str, removals: Iterable[Removal], remove: Sequence[str
         if not any(f"{removal.path}.".startswith(f"{named}.") for named in remove)
     ]
     if unnamed:
+        unnamed = unnamed[:LISTED_MAX]
         listed = "; ".join(f"{removal.what} ({removal.path})" for removal in unnamed)
         paths = dict.fromkeys(removal.path for removal in unnamed)
         options = " ".join(f"--remove {path}" for path in paths)

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 from spillway.broker.services.admin.convert.customer_parts import lost_parts
 from spillway.broker.services.admin.convert.patches import WHOLE, Path
+from spillway.broker.services.admin.convert.protections import omitted_credentials
 from spillway.broker.services.admin.convert.removals import Removal
 from spillway.contract.http.authentication import AUTHORIZATION, awaits_grant, logins_of
 from spillway.contract.http.fields import RULE_LISTS
@@ -42,7 +43,7 @@ def replaced_protections(
     *,
     at_same_origin: bool,
 ) -> Iterator[Removal]:
-    """Yields the field rules, the signing secret and the customer's parts that give way to values
+    """Yields the field rules, the credentials and the customer's parts that give way to values
     which may be older. A list that the mask names and the request empties is removed on purpose."""
     emptied = {
         path.fields[-1].name
@@ -58,6 +59,10 @@ def replaced_protections(
         yield Removal(f"http.{part}", "what the customer has set")
 
     has_same_receiver = at_same_origin and (new.url or not old.url)
+    if has_same_receiver and replaces_endpoint(paths) and not request.as_customer:
+        # The customer's have been named above, with headers in lower case.
+        theirs = {f"http.{part}".lower() for part in old.set_by_customer}
+        yield from (one for one in omitted_credentials(old, new) if one.path.lower() not in theirs)
     if old.signing_secrets and has_same_receiver and "signing_secrets" not in emptied:
         kept = map(signing_secret_id, new.signing_secrets)
         if signing_secret_id(old.signing_secrets[0]) not in kept:
