@@ -19,6 +19,7 @@ export interface Need {
   help?: string;
   required?: boolean;
   secret?: boolean;
+  host?: boolean;
   default?: string;
   choices?: { value: string; label: string }[];
 }
@@ -134,12 +135,13 @@ export function needsOf({ settings, overlay }: Destination): Record<string, Need
   };
 }
 
-function needOf({ label, help, required, secret, choices, default: preset }: Setting): Need {
+function needOf({ label, help, required, secret, host, choices, default: preset }: Setting): Need {
   return {
     label: plainText(label),
     help: shortened(plainText(help)),
     required,
     secret,
+    ...(host && { host }),
     ...(preset !== undefined && { default: preset }),
     ...(choices.length > 0 && {
       choices: choices.map(([value, label]) => ({ value, label: plainText(label) })),

@@ -58,6 +58,24 @@ for (const name of process.env.DESTINATIONS?.split(",") ?? destinationNames()) {
       assert.equal(await recordingOf(subject), readFileSync(recordingFile(name), "utf8"));
     });
 
+    test("each setting that chooses the vendor's server is declared as a host", async () => {
+      const originsWith = async (values: Record<string, string>) => {
+        const events = samples.map((sample) => subject.sample(sample));
+        const { requests } = await subject.send(events, { values });
+        return requests.map(({ url }) => url.origin);
+      };
+      const usual = await originsWith({});
+      for (const setting of destination.settings) {
+        if (setting.host || setting.secret || setting.fixed) continue;
+        const choices = setting.choices.map(([value]) => value);
+        for (const value of choices.length ? choices : ["4711", "https://other.example"]) {
+          const origins = await originsWith({ [setting.name]: value });
+          const other = origins.find((origin) => !usual.includes(origin));
+          assert.equal(other, undefined, `${setting.name} leads to ${other}`);
+        }
+      }
+    });
+
     test("each sample that matches a rule is delivered, unless a reason is known", async () => {
       assert.ok(samples.length, "no sample is delivered");
       for (const sample of subject.sampleNames) {

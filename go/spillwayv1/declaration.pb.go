@@ -39,7 +39,11 @@ type Need struct {
 	// The value with which forms begin; up to 500 bytes. Nodes do not fill it in for a tenant that
 	// has no value. It has the restrictions of `choices`, and must be one of them if there are any.
 	// Since 0.8.0.
-	Default       string `protobuf:"bytes,6,opt,name=default,proto3" json:"default,omitempty"`
+	Default string `protobuf:"bytes,6,opt,name=default,proto3" json:"default,omitempty"`
+	// Whether the value chooses the server that gets the requests, as a subdomain or a region does. A
+	// change of it then counts as one of the URL's origin, so credentials do not follow it. Only for
+	// "values.NAME" that is not secret. Since 0.9.0.
+	Host          bool `protobuf:"varint,7,opt,name=host,proto3" json:"host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -114,6 +118,13 @@ func (x *Need) GetDefault() string {
 		return x.Default
 	}
 	return ""
+}
+
+func (x *Need) GetHost() bool {
+	if x != nil {
+		return x.Host
+	}
+	return false
 }
 
 // One of the values among which tenants choose for a setting. Since 0.8.0.
@@ -274,7 +285,9 @@ type TenantNeed struct {
 	// As in Need, but no label is empty. Since 0.8.0.
 	Choices []*NeedChoice `protobuf:"bytes,8,rep,name=choices,proto3" json:"choices,omitempty"`
 	// As in Need. Since 0.8.0.
-	Default       string `protobuf:"bytes,9,opt,name=default,proto3" json:"default,omitempty"`
+	Default string `protobuf:"bytes,9,opt,name=default,proto3" json:"default,omitempty"`
+	// As in Need. Since 0.9.0.
+	Host          bool `protobuf:"varint,10,opt,name=host,proto3" json:"host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -372,18 +385,26 @@ func (x *TenantNeed) GetDefault() string {
 	return ""
 }
 
+func (x *TenantNeed) GetHost() bool {
+	if x != nil {
+		return x.Host
+	}
+	return false
+}
+
 var File_spillway_v1_declaration_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_declaration_proto_rawDesc = "" +
 	"\n" +
-	"\x1dspillway/v1/declaration.proto\x12\vspillway.v1\"\xd3\x01\n" +
+	"\x1dspillway/v1/declaration.proto\x12\vspillway.v1\"\xe7\x01\n" +
 	"\x04Need\x12\x14\n" +
 	"\x05label\x18\x01 \x01(\tR\x05label\x12\x12\n" +
 	"\x04help\x18\x02 \x01(\tR\x04help\x12\x1f\n" +
 	"\brequired\x18\x03 \x01(\bH\x00R\brequired\x88\x01\x01\x12\x1b\n" +
 	"\x06secret\x18\x04 \x01(\bH\x01R\x06secret\x88\x01\x01\x121\n" +
 	"\achoices\x18\x05 \x03(\v2\x17.spillway.v1.NeedChoiceR\achoices\x12\x18\n" +
-	"\adefault\x18\x06 \x01(\tR\adefaultB\v\n" +
+	"\adefault\x18\x06 \x01(\tR\adefault\x12\x12\n" +
+	"\x04host\x18\a \x01(\bR\x04hostB\v\n" +
 	"\t_requiredB\t\n" +
 	"\a_secret\"8\n" +
 	"\n" +
@@ -395,7 +416,7 @@ const file_spillway_v1_declaration_proto_rawDesc = "" +
 	"\vdescription\x18\x02 \x01(\tR\vdescription\x12-\n" +
 	"\x05needs\x18\x03 \x03(\v2\x17.spillway.v1.TenantNeedR\x05needs\x12\x1a\n" +
 	"\bcategory\x18\x04 \x01(\tR\bcategory\x12\x14\n" +
-	"\x05sends\x18\x05 \x03(\tR\x05sends\"\xf7\x01\n" +
+	"\x05sends\x18\x05 \x03(\tR\x05sends\"\x8b\x02\n" +
 	"\n" +
 	"TenantNeed\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\tR\x04part\x12\x14\n" +
@@ -406,7 +427,9 @@ const file_spillway_v1_declaration_proto_rawDesc = "" +
 	"\x05given\x18\x06 \x01(\bR\x05given\x12\x14\n" +
 	"\x05value\x18\a \x01(\tR\x05value\x121\n" +
 	"\achoices\x18\b \x03(\v2\x17.spillway.v1.NeedChoiceR\achoices\x12\x18\n" +
-	"\adefault\x18\t \x01(\tR\adefaultB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
+	"\adefault\x18\t \x01(\tR\adefault\x12\x12\n" +
+	"\x04host\x18\n" +
+	" \x01(\bR\x04hostB\x18Z\x16spillway/v1;spillwayv1b\x06proto3"
 
 var (
 	file_spillway_v1_declaration_proto_rawDescOnce sync.Once

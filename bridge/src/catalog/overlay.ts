@@ -58,6 +58,8 @@ export interface SettingChange {
   required?: boolean;
   /** By default, a setting is secret if it is a password, or if its name suggests a key. */
   secret?: boolean;
+  /** Whether it chooses the vendor's server. By default, it does if its name suggests that. */
+  host?: boolean;
   default?: string;
   /** The labels by their values. */
   choices?: Record<string, string>;

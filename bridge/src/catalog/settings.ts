@@ -5,6 +5,7 @@ import type { Definition } from "./sdk.ts";
 
 // The package declares many keys as plain strings.
 const SECRET_NAME = /secret|password|token|key|credential|auth|webhook/i;
+const HOST_NAME = /url$|uri$|host|^domain$|endpoint|region|datacenter/i;
 const YES_OR_NO = { true: "Yes", false: "No" };
 
 export interface Setting {
@@ -17,6 +18,8 @@ export interface Setting {
   /** A setting that has a default is never required. */
   required: boolean;
   secret: boolean;
+  /** It chooses the server that gets the secrets, so they must not follow a change of it. */
+  host: boolean;
   default: string | undefined;
   /** The values, each with its label. It is empty if any value is allowed. */
   choices: [string, string][];
@@ -40,6 +43,7 @@ function settingOf(name: string, field: GlobalSetting, change: SettingChange): S
   const preset = change.fixed ?? change.default ?? (field.default?.toString() || undefined);
   const choices = choicesOf(field, change);
   const looksSecret = field.type === "password" || (SECRET_NAME.test(name) && !choices.length);
+  const secret = change.secret ?? looksSecret;
   return {
     name,
     type: field.type,
@@ -50,7 +54,8 @@ function settingOf(name: string, field: GlobalSetting, change: SettingChange): S
       (change.required ?? field.required === true) &&
       preset === undefined &&
       change.fixed === undefined,
-    secret: change.secret ?? looksSecret,
+    secret,
+    host: !secret && (change.host ?? HOST_NAME.test(name)),
     default: preset,
     choices,
     fixed: change.fixed !== undefined,

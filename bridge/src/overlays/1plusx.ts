@@ -8,7 +8,7 @@ export default {
     "Sends track, page, screen and identify calls with their properties and traits, except for lists and objects. Events without an anonymous id are rejected. 1plusX gets no TCF consent string.",
   category: "Advertising",
   settings: {
-    client_id: { help: "Your contact at 1plusX gives you this ID." },
+    client_id: { host: true, help: "Your contact at 1plusX gives you this ID." },
     use_test_endpoint: { fixed: "false" },
   },
   rules: ["sendEvent", "sendPageview", "sendUserData"].map((action) => ({ action, mapping })),

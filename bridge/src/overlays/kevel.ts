@@ -6,7 +6,7 @@ export default {
     "Adds all traits of identify calls to the user's custom properties in Kevel's UserDB, for targeting advertisements. Calls without a user id are skipped.",
   category: "Advertising",
   settings: {
-    networkId: { label: "Network ID", help: "The number of your Kevel network." },
+    networkId: { host: true, label: "Network ID", help: "The number of your Kevel network." },
     apiKey: { label: "API key", help: "Create one in Kevel, under Settings, API Keys." },
   },
   rules: [{ action: "syncTraits", when: 'type = "identify" and userId != null' }],

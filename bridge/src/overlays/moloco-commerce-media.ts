@@ -11,8 +11,9 @@ export default {
     "Sends a marketplace's page views, searches, product views, cart additions and orders. An order needs its products, an amount and a currency. A page named Home counts as the home page.",
   category: "Advertising",
   settings: {
-    platformId: { help: "Moloco gives you this ID for your marketplace." },
+    platformId: { host: true, help: "Moloco gives you this ID for your marketplace." },
     platformName: {
+      host: true,
       label: "Platform name",
       help: "Enter it only if it differs from the platform ID.",
     },

@@ -9,7 +9,7 @@ export default {
   consent: ["Analytics"],
   settings: {
     apiKey: { label: "API key", help: "The key that your SalesWings project has for Segment." },
-    environment: { help: "The environment that your project is in." },
+    environment: { host: true, help: "The environment that your project is in." },
   },
   rules: [
     { action: "submitIdentifyEvent", when: 'type = "identify" and traits.email != null' },

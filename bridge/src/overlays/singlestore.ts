@@ -11,6 +11,7 @@ export default {
   category: "Data and automation",
   settings: {
     host: { help: "The database's host name, without https:// and without a port." },
+    port: { host: true },
     username: { help: "A user who may create the table, and insert into it." },
     dbName: { label: "Database", help: "It must exist already." },
     tableName: { label: "Table", help: "A test event creates it if it does not exist." },

@@ -8,6 +8,7 @@ export default {
     org_id: { help: "The ID of your organization in Spiffy." },
     api_key: { label: "API key", help: "The key of that organization." },
     environment: {
+      host: true,
       label: "Environment",
       help: "The one that your organization is in.",
       default: "prod",

@@ -11,6 +11,7 @@ export default {
       help: "Create one in your application's developer settings, for the third-party service Segment.",
     },
     deployment: {
+      host: true,
       help: "The URL of your deployment, such as https://mycompany.europe-west1.talon.one.",
     },
   },

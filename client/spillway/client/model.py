@@ -1214,6 +1214,7 @@ class TenantNeed:
     value: str  # The tenant's value, unless it is secret.
     choices: tuple[NeedChoice, ...] = ()  # The values among which the tenant chooses, if any.
     default: str = ""  # The value with which a form begins.
+    host: bool = False  # True if credentials do not follow a change of the value.
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,6 +98,9 @@ class Need:
     # The value with which forms begin. It is not filled in for a tenant that has no value. Only for
     # values.NAME and headers.NAME that are not secret (up to 500 bytes)
     default: str = ""
+    # The value chooses the server that gets the requests, so credentials do not follow a change of
+    # it. Only for values.NAME that is not secret
+    host: bool = False
 
 
 @dataclass(frozen=True, slots=True)

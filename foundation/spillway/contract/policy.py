@@ -298,6 +298,16 @@ FIELDS = named(
                     "no value. Only for `values.NAME` and `headers.NAME` that are not secret"
                 ),
             ),
+            Field(
+                "host",
+                SWITCH,
+                default=False,
+                level=9,
+                help=(
+                    "The value chooses the server that gets the requests, so credentials do not "
+                    "follow a change of it. Only for `values.NAME` that is not secret"
+                ),
+            ),
         ),
         "DeliveryPolicy": (
             Field(

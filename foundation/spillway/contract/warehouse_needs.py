@@ -21,6 +21,7 @@ class Need(NamedTuple):
     secret: bool = False
     choices: tuple[()] = ()
     default: str = ""
+    host: bool = False
 
 
 _SINCE = Need(

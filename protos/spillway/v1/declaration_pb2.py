@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dspillway/v1/declaration.proto\x12\x0bspillway.v1\"\xa2\x01\n\x04Need\x12\r\n\x05label\x18\x01 \x01(\t\x12\x0c\n\x04help\x18\x02 \x01(\t\x12\x15\n\x08required\x18\x03 \x01(\x08H\x00\x88\x01\x01\x12\x13\n\x06secret\x18\x04 \x01(\x08H\x01\x88\x01\x01\x12(\n\x07\x63hoices\x18\x05 \x03(\x0b\x32\x17.spillway.v1.NeedChoice\x12\x0f\n\x07\x64\x65\x66\x61ult\x18\x06 \x01(\tB\x0b\n\t_requiredB\t\n\x07_secret\"*\n\nNeedChoice\x12\r\n\x05value\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\"t\n\x05Setup\x12\r\n\x05title\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12&\n\x05needs\x18\x03 \x03(\x0b\x32\x17.spillway.v1.TenantNeed\x12\x10\n\x08\x63\x61tegory\x18\x04 \x01(\t\x12\r\n\x05sends\x18\x05 \x03(\t\"\xb2\x01\n\nTenantNeed\x12\x0c\n\x04part\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12\x0c\n\x04help\x18\x03 \x01(\t\x12\x10\n\x08required\x18\x04 \x01(\x08\x12\x0e\n\x06secret\x18\x05 \x01(\x08\x12\r\n\x05given\x18\x06 \x01(\x08\x12\r\n\x05value\x18\x07 \x01(\t\x12(\n\x07\x63hoices\x18\x08 \x03(\x0b\x32\x17.spillway.v1.NeedChoice\x12\x0f\n\x07\x64\x65\x66\x61ult\x18\t \x01(\tB\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1dspillway/v1/declaration.proto\x12\x0bspillway.v1\"\xb0\x01\n\x04Need\x12\r\n\x05label\x18\x01 \x01(\t\x12\x0c\n\x04help\x18\x02 \x01(\t\x12\x15\n\x08required\x18\x03 \x01(\x08H\x00\x88\x01\x01\x12\x13\n\x06secret\x18\x04 \x01(\x08H\x01\x88\x01\x01\x12(\n\x07\x63hoices\x18\x05 \x03(\x0b\x32\x17.spillway.v1.NeedChoice\x12\x0f\n\x07\x64\x65\x66\x61ult\x18\x06 \x01(\t\x12\x0c\n\x04host\x18\x07 \x01(\x08\x42\x0b\n\t_requiredB\t\n\x07_secret\"*\n\nNeedChoice\x12\r\n\x05value\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\"t\n\x05Setup\x12\r\n\x05title\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12&\n\x05needs\x18\x03 \x03(\x0b\x32\x17.spillway.v1.TenantNeed\x12\x10\n\x08\x63\x61tegory\x18\x04 \x01(\t\x12\r\n\x05sends\x18\x05 \x03(\t\"\xc0\x01\n\nTenantNeed\x12\x0c\n\x04part\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12\x0c\n\x04help\x18\x03 \x01(\t\x12\x10\n\x08required\x18\x04 \x01(\x08\x12\x0e\n\x06secret\x18\x05 \x01(\x08\x12\r\n\x05given\x18\x06 \x01(\x08\x12\r\n\x05value\x18\x07 \x01(\t\x12(\n\x07\x63hoices\x18\x08 \x03(\x0b\x32\x17.spillway.v1.NeedChoice\x12\x0f\n\x07\x64\x65\x66\x61ult\x18\t \x01(\t\x12\x0c\n\x04host\x18\n \x01(\x08\x42\x18Z\x16spillway/v1;spillwayv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,11 +33,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\026spillway/v1;spillwayv1'
   _globals['_NEED']._serialized_start=47
-  _globals['_NEED']._serialized_end=209
-  _globals['_NEEDCHOICE']._serialized_start=211
-  _globals['_NEEDCHOICE']._serialized_end=253
-  _globals['_SETUP']._serialized_start=255
-  _globals['_SETUP']._serialized_end=371
-  _globals['_TENANTNEED']._serialized_start=374
-  _globals['_TENANTNEED']._serialized_end=552
+  _globals['_NEED']._serialized_end=223
+  _globals['_NEEDCHOICE']._serialized_start=225
+  _globals['_NEEDCHOICE']._serialized_end=267
+  _globals['_SETUP']._serialized_start=269
+  _globals['_SETUP']._serialized_end=385
+  _globals['_TENANTNEED']._serialized_start=388
+  _globals['_TENANTNEED']._serialized_end=580
 # @@protoc_insertion_point(module_scope)

@@ -30,6 +30,7 @@ class Need(_message.Message):
     SECRET_FIELD_NUMBER: _builtins.int
     CHOICES_FIELD_NUMBER: _builtins.int
     DEFAULT_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     label: _builtins.str
     """The label in forms; up to 100 bytes. Defaults to the setting's name."""
     help: _builtins.str
@@ -44,6 +45,11 @@ class Need(_message.Message):
     """The value with which forms begin; up to 500 bytes. Nodes do not fill it in for a tenant that
     has no value. It has the restrictions of `choices`, and must be one of them if there are any.
     Since 0.8.0.
+    """
+    host: _builtins.bool
+    """Whether the value chooses the server that gets the requests, as a subdomain or a region does. A
+    change of it then counts as one of the URL's origin, so credentials do not follow it. Only for
+    "values.NAME" that is not secret. Since 0.9.0.
     """
     @_builtins.property
     def choices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NeedChoice]:
@@ -60,10 +66,11 @@ class Need(_message.Message):
         secret: _builtins.bool | None = ...,
         choices: _abc.Iterable[Global___NeedChoice] | None = ...,
         default: _builtins.str = ...,
+        host: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_required", b"_required", "_secret", b"_secret", "required", b"required", "secret", b"secret"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_required", b"_required", "_secret", b"_secret", "choices", b"choices", "default", b"default", "help", b"help", "label", b"label", "required", b"required", "secret", b"secret"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_required", b"_required", "_secret", b"_secret", "choices", b"choices", "default", b"default", "help", b"help", "host", b"host", "label", b"label", "required", b"required", "secret", b"secret"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__required: _TypeAlias = _typing.Literal["required"]  # noqa: Y015
     _WhichOneofArgType__required: _TypeAlias = _typing.Literal["_required", b"_required"]  # noqa: Y015
@@ -159,6 +166,7 @@ class TenantNeed(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     CHOICES_FIELD_NUMBER: _builtins.int
     DEFAULT_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
     part: _builtins.str
     """"url", "oauth2", "aws", "headers.NAME" or "values.NAME": its path in the tenant's `http`."""
     label: _builtins.str
@@ -177,6 +185,8 @@ class TenantNeed(_message.Message):
     """
     default: _builtins.str
     """As in Need. Since 0.8.0."""
+    host: _builtins.bool
+    """As in Need. Since 0.9.0."""
     @_builtins.property
     def choices(self) -> _containers.RepeatedCompositeFieldContainer[Global___NeedChoice]:
         """As in Need, but no label is empty. Since 0.8.0."""
@@ -193,10 +203,11 @@ class TenantNeed(_message.Message):
         value: _builtins.str = ...,
         choices: _abc.Iterable[Global___NeedChoice] | None = ...,
         default: _builtins.str = ...,
+        host: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "default", b"default", "given", b"given", "help", b"help", "label", b"label", "part", b"part", "required", b"required", "secret", b"secret", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["choices", b"choices", "default", b"default", "given", b"given", "help", b"help", "host", b"host", "label", b"label", "part", b"part", "required", b"required", "secret", b"secret", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

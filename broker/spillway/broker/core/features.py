@@ -73,7 +73,8 @@ LEVELS = {
     9: Level(
         "0.9.0",
         "the memory of revoked write keys; "
-        "credentials that belong to an origin; endpoints that are created, disconnected and "
+        "credentials that belong to an origin, or to a host among the needs; "
+        "endpoints that are created, disconnected and "
         "deleted; a quota of dead letters, and their selection by reason; erasures that cover a "
         "customer's sources and wait for archives",
     ),

@@ -78,7 +78,8 @@ class Need(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=T
     required: bool = True
     secret: bool = True
     choices: tuple[NeedChoice, ...] = ()
-    default: str = ""  # only forms use it
+    default: str = ""  # Nodes do not fill it in.
+    host: bool = False  # The value chooses the server that gets the requests.
 
 
 UNLIMITED = Limit()

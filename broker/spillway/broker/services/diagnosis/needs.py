@@ -102,6 +102,7 @@ class Needs:
                     # see its response. So a secret must be left out here.
                     value="" if need.secret or not text or is_sealed(text) else text,
                     default=need.default,
+                    host=need.host,
                 )
             )
 

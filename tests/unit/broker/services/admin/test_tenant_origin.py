@@ -244,3 +244,66 @@ async def test_an_export_takes_no_key_to_another_origin(leader):
     exported.url = SHARED
     await patch(leader, customer=False, http=exported)
     assert "hush" not in str(await stored(leader))
+
+
+async def offer(world, values=None, remove=(), **host):
+    """Makes the destination one whose value `site` chooses the vendor's server."""
+    needs = {"values.key": {}, "values.site": {"secret": False, "host": True, **host}}
+    http = {"url": SHARED, "headers": {"Bridge-Token": "t"}, "values": values}
+    destination = {"name": "d", "policy": {"needs": needs}, "http": http}
+    request = pb.UpdateDestinationRequest(destination=destination, remove=remove)
+    return (await world.admin("UpdateDestination", request)).destination.http
+
+
+@each_author
+@pytest.mark.parametrize(
+    ("need", "before", "after", "follows"),
+    [
+        ({}, "acme", "other", False),
+        ({}, OLD, NEW, False),
+        ({}, OLD, OLD + "/v2", True),
+        ({}, "", "acme", True),
+        ({"required": False}, "", "acme", False),
+        ({"required": False, "default": "us"}, "", "eu", False),
+        ({"required": False, "default": "us"}, "", "US", True),
+    ],
+)
+async def test_a_key_does_not_follow_a_value_to_another_host(
+    leader, customer, need, before, after, follows
+):
+    await offer(leader, **need)
+    values = {"key": "hush"} | ({"site": before} if before else {})
+    await patch(leader, customer=customer, http={"values": values})
+    change = await patch(leader, customer=customer, http={"values": {"site": after}})
+    assert ("key" in (await stored(leader)).http.values) == follows
+    assert ("(value key) are removed" in str(change.warnings)) != follows
+
+
+async def test_a_key_reaches_another_host_if_it_is_supplied_or_moved(leader):
+    await offer(leader)
+    await patch(leader, http={"values": {"key": "old", "site": "a"}})
+    await patch(leader, http={"values": {"key": "new", "site": "b"}})
+    await patch(leader, http={"values": {"site": "c"}}, move=True)
+    assert (await stored(leader)).http.values == {"key": "new", "site": "c"}
+
+
+async def test_only_a_grant_sends_the_destinations_key_to_a_tenants_host(leader):
+    await offer(leader, {"key": "of the operator"})
+    own = {"values": {"site": "a"}}
+    with pytest.raises(Refused, match=r"values\.site: .* the destination's values\.key"):
+        await patch(leader, http=own)
+    await patch(
+        leader,
+        customer=False,
+        http=own | {"inherits_credentials": True, "set_by_customer": ["values.site"]},
+    )
+    with pytest.raises(Refused, match="inherits_credentials"):
+        await patch(leader, http={"values": {"site": "b"}}, move=True)
+
+
+async def test_a_new_shared_host_must_say_what_becomes_of_credentials(leader):
+    await offer(leader, {"key": "hush", "site": "a"})
+    with pytest.raises(Refused, match=r"the host in values\.site.*values\.key"):
+        await offer(leader, {"key": "hush", "site": "b"})
+    left = await offer(leader, {"key": "hush", "site": "b"}, ["credentials"])
+    assert (left.values, list(left.headers)) == ({"site": "b"}, ["Bridge-Token"])

@@ -22,7 +22,21 @@ function originOf(url = "") {
   return `${new URL(url).protocol}//${hostname}:${port}`;
 }
 
-/** Returns the keys of the URLs to which the form gives another origin. */
+/** Returns the keys of the values by which the form chooses another of a vendor's servers; see `convert/host_values.py`. */
+function otherHosts(typed, use) {
+  const server = (text) => originOf(text.trim()) || text.trim().toLowerCase();
+  if (!needsOf(use).some((one) => one.given && one.secret)) return [];
+  return needsOf(use)
+    .filter((one) => {
+      const [before, after] = [one.value, typed[`http.${one.part}`] ?? one.value].map((text) =>
+        server(text || one.default || ""),
+      );
+      return one.host && before !== after && (before || !one.required);
+    })
+    .map((one) => `http.${one.part}`);
+}
+
+/** Returns the keys of the URLs and hosts to which the form gives another origin. */
 function otherOrigins(typed, { use, values }) {
   const leavesSharedUrl = (key) => key === "http.url" && !use.url_per_tenant && isSetUp(values);
   return RECEIVER_KEYS.filter(
@@ -30,7 +44,7 @@ function otherOrigins(typed, { use, values }) {
       (use.warehouse || !key.startsWith("http.values.")) &&
       originOf(typed[key]) &&
       (values[key] ? originOf(values[key]) !== originOf(typed[key]) : leavesSharedUrl(key)),
-  );
+  ).concat(otherHosts(typed, use));
 }
 
 /**

@@ -7,7 +7,7 @@ import { visible } from "../words.js";
 import { needsOf } from "./forms.js";
 
 // As in `services/admin/convert/inherited_credentials.py`.
-const LEFT_BEHIND = /http\.url: the credentials for \S+ \((.*)\) are removed/;
+const LEFT_BEHIND = /http\.(url|values\.\S+): the credentials for [^(]+ \((.*)\) are removed/;
 const KINDS = { oauth2: "the OAuth credentials", aws: "the IAM role", tls: "the certificates" };
 
 /** Takes "header X-Key", "value api_key" or a key of KINDS. */
@@ -23,13 +23,13 @@ function credentialLabel(text, use) {
 
 /** `change` is the dry run's, and `use` an entry of DescribeTenant. */
 export function originNotice(form, change, use) {
-  const [, lost] = change.warnings.map((one) => one.match(LEFT_BEHIND)).find(Boolean) ?? [];
+  const [, part = "url", lost] = change.warnings.map((one) => one.match(LEFT_BEHIND)).find(Boolean) ?? [];
   if (!lost && !hasNewReceiver(form)) return null;
   const labels = lost?.split(", ").map((one) => credentialLabel(one, use));
   return html`
     <p class="notice warn">
-      <strong>The new URL counts as another receiver.</strong>
+      <strong>The new ${part === "url" ? "URL" : "address"} counts as another receiver.</strong>
       ${labels && ` These credentials are removed, and not sent to it: ${visible(labels.join(", "))}.`}
-      ${!use.warehouse && " It gets a new signing secret, and any events that are waiting."}
+      ${!use.warehouse && part === "url" && " It gets a new signing secret, and any events that are waiting."}
     </p>`;
 }

@@ -55,6 +55,10 @@ from spillway.broker.services.admin.convert.field_rules import (
     settle_rules,
     several_paths,
 )
+from spillway.broker.services.admin.convert.host_values import (
+    changed_tenant_host,
+    check_shared_keys,
+)
 from spillway.broker.services.admin.convert.http_target import http_proto
 from spillway.broker.services.admin.convert.inherited_credentials import (
     customer_url_warnings,
@@ -369,7 +373,15 @@ def _settle_endpoint(
         forget_written_back(target, old, supplied)
     if old.inherits_credentials and "inherits_credentials" not in named:
         new.inherits_credentials = True
-    is_other = follow_origin(target, old, new, supplied, public, move=request.move_credentials)
+    needs, move = place.policy.needs, request.move_credentials
+    has_other_host = bool(changed_tenant_host(needs, target, old, new))
+    is_other = follow_origin(
+        target, old, new, supplied, public, move=move, has_other_host=has_other_host
+    )
+    # A grant is the operator's, so a customer's move does not take it along.
+    if has_other_host and request.as_customer and old.inherits_credentials:
+        new.inherits_credentials = False
+    check_shared_keys(f"{field}.http", needs, target, old, new)
     if not is_other and "signing_secrets" not in named:
         keep_signing_secrets(old, new)
 
@@ -485,7 +497,8 @@ def described(
         ):
             change.warnings.extend(tenant_reloads(old, new, item.place.policy.consent_categories))
         if http is not None:
-            change.warnings.extend(left_behind(http, before.http, tenant.http))
+            host = changed_tenant_host(item.place.policy.needs, http, before.http, tenant.http)
+            change.warnings.extend(left_behind(http, before.http, tenant.http, host))
         if before.http.signing_secrets and not tenant.http.signing_secrets and tenant.http.url:
             signed = http is not None and effective(http, tenant.http).target.signing_secrets
             signing = "signed with the destination's secrets" if signed else "not signed"

@@ -62,11 +62,18 @@ def tenant_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
     ]
 
 
-def left_behind(http: HttpTarget, old: Endpoint, new: Endpoint) -> list[str]:
-    """Returns a warning if a change has removed credentials along with their origin."""
+def left_behind(http: HttpTarget, old: Endpoint, new: Endpoint, host: str) -> list[str]:
+    """Returns a warning if a change has removed credentials along with their origin. `host` is
+    the part of a value that now chooses another server, if there is one."""
     before, after = (origin_of(endpoint.url or http.url) for endpoint in (old, new))
     kept = _own_credentials(new)
     lost = [name for name in _own_credentials(old) if name not in kept]
+    if lost and host:
+        return [
+            f"http.{host}: the credentials for the old host ({', '.join(lost)}) are removed; enter "
+            "those for the new one. They follow only a change that has move_credentials "
+            "(--move-credentials)"
+        ]
     if not lost or not after or before in ("", after):
         return []
     return [

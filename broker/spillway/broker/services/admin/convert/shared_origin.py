@@ -8,13 +8,15 @@ older one waits until they are entered again; see `contract.http.origins`.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
+from spillway.broker.core.policy import Need
 from spillway.broker.core.tenant_settings import CREDENTIALS
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.destinations.warehouses import needs_of
+from spillway.broker.services.admin.convert.host_values import changed_host
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http, stored_http
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.contract.http.authentication import awaits_grant, logins_of
@@ -50,12 +52,18 @@ def replacement(
         new.credentials_generation = old.credentials_generation
         wanted = replace(wanted, http=stored_http(new))
     sealed = sealer.destination(wanted, before)
-    if move or not (change := _origin_change(old, new)):
-        return sealed
-
+    change = _origin_change(old, new)
     # Sealing gives an unchanged secret the text that is stored, so the two can be compared.
     new = _target(sealed)
-    carried = _remove_carried(old, new, public_values(needs_of(wanted)))
+    host = changed_host(wanted.policy.needs, old.values, new.values)
+    if move or not (change or host):
+        return sealed
+
+    public = public_values(needs_of(wanted))
+    carried = _remove_carried(old, new, public)
+    if host:
+        carried += _remove_keys(old, new, wanted.policy.needs)
+        change = change or f"the host in {host}"
     has_tenants = bool(before.traits & CREDENTIALS)
     if not (carried or has_tenants):
         return sealed
@@ -88,6 +96,22 @@ def _origin_change(old: HttpTarget, new: HttpTarget) -> str:
         return f"the shared URL from {before or 'none'} to {after or 'none'}"
     before, after = token_origin(old), token_origin(new)
     return f"the token URL from {before} to {after}" if before and after and before != after else ""
+
+
+def _remove_keys(old: HttpTarget, new: HttpTarget, needs: Mapping[str, Need]) -> list[str]:
+    """Removes from `new` the unchanged secrets among the needs, and names them. The other
+    credentials are for the URL, which stays."""
+    carried = []
+    for table in ("values", "secrets"):
+        for name, text in sorted((entries := getattr(new, table)).items()):
+            need = needs.get(f"values.{name}")
+            if need and need.secret and text == getattr(old, table).get(name):
+                del entries[name]
+                carried.append(f"{table}.{name}")
+    if "oauth2" in needs and new.oauth2.refresh_token == old.oauth2.refresh_token != "":
+        new.oauth2.refresh_token = ""
+        carried.append("oauth2.refresh_token")
+    return carried
 
 
 def _remove_carried(old: HttpTarget, new: HttpTarget, public: Collection[str]) -> list[str]:

@@ -66,8 +66,10 @@ def follow_origin(
     public_values: Collection[str],
     *,
     move: bool,
+    has_other_host: bool,
 ) -> bool:
     """Removes the credentials that must not follow the change. `public_values` are no credentials.
+    `has_other_host` says that one of them now chooses another server.
     Returns whether the tenant's requests now go to another receiver."""
     before, after = (origin_of(endpoint.url or target.url) for endpoint in (old, new))
     # If the destination has left the credentials behind, the tenant's events wait. A change of
@@ -76,7 +78,7 @@ def follow_origin(
     is_renewed = was_left_behind and (move or has_credentials(supplied) or new.url != old.url)
     # A bucket's URL does not name its server.
     servers = {origin_of(endpoint.values.get("endpoint", "")) for endpoint in (old, new)}
-    has_other_server = bool(target.warehouse and before) and len(servers) > 1
+    has_other_server = has_other_host or (bool(target.warehouse and before) and len(servers) > 1)
     is_other = not move and (is_renewed or has_other_server or before not in ("", after))
 
     if is_other:
@@ -88,7 +90,7 @@ def follow_origin(
     if old.url and not new.url and not supplied.signing_secrets:
         # The receiver at the shared URL expects the destination's signature.
         _copy(new, Endpoint(), SIGNING_FIELDS)
-    if new.inherits_credentials and before != after and not move:
+    if new.inherits_credentials and (before != after or has_other_host) and not move:
         new.inherits_credentials = supplied.inherits_credentials
 
     generation = 0
