@@ -181,7 +181,9 @@ def test_a_recipe_is_applied_again_where_secrets_are_sealed(server, run, found):
     ]
     (done,) = json.loads(run(*command)[1])
     assert (done["result"], done["kept"]) == ("unchanged", again["kept"])
-    (done,) = json.loads(run(*command, "--reset")[1])
+    (done,) = json.loads(
+        run(*command, "--reset", "--remove=http.headers", "--remove=http.values")[1]
+    )
     assert {one["field"] for one in done["changes"]} == own.keys()
     assert max(map(len, run("destination", "apply", name, "--ttl", "1d")[1].splitlines())) < 160
 

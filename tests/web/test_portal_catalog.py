@@ -114,6 +114,11 @@ def connect_three(page):
     shows(page, "as Update User Profile")
     assert WRONG_KEY not in page.content()
     button(page, "Edit").click()
+    # The stored key does not follow to another of the vendor's hosts.
+    dialog.get_by_label("Instance").select_option("https://rest.iad-01.braze.com")
+    expect(dialog.get_by_label("API key")).to_have_value("")
+    expect(dialog.get_by_label("The same receiver has moved")).to_be_visible()
+    dialog.get_by_label("Instance").select_option("https://rest.fra-01.braze.eu")
     dialog.get_by_label("API key").fill(KEYS[BRAZE])
     expect(dialog).to_contain_text("This sets API key.")
     button(dialog, "Save").click()

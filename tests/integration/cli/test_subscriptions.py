@@ -330,7 +330,8 @@ def test_commands_change_only_the_fields_that_they_name(spillway, admin):
     beta = admin.get_tenant("fields", "beta")
     assert beta == Tenant("beta", Endpoint("https://beta.example/", {}, beta.http.signing_secrets))
     # As programs of 0.4 rewrite a tenant.
-    assert admin.update_tenants("fields", [dataclasses.replace(old, etag=etag)])[0].differences
+    outdated = dataclasses.replace(old, etag=etag)
+    assert admin.update_tenants("fields", [outdated], remove=["http.headers.B"])[0].differences
 
 
 def test_an_endpoint_is_added_disconnected_and_deleted(spillway, admin):
