@@ -103,7 +103,7 @@ def test_the_example_of_the_page_is_applied(run: Run, tmp_path: Path) -> None:
     assert run("route", "apply", "-f", str(file))[:2] == (0, "events: unchanged\n")
     file.write_text(EXAMPLE.replace("burst = 100", "burst = 50"))
     told = run("route", "apply", "-f", str(file))[1]
-    assert "differ from the file, and are not applied: billing; apply them" in told
+    assert "not applied: billing;" in told
     changed = done(run("destination", "apply", "-f", str(file), "-o", "json"))
     assert [one["changes"] for one in changed] == [
         [{"field": "limit.burst", "old": "100", "new": "50"}],

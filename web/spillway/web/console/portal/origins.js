@@ -23,7 +23,8 @@ function credentialLabel(text, use) {
 
 /** `change` is the dry run's, and `use` an entry of DescribeTenant. */
 export function originNotice(form, change, use) {
-  const [, part = "url", lost] = change.warnings.map((one) => one.match(LEFT_BEHIND)).find(Boolean) ?? [];
+  const [, part = "url", lost] =
+    change.warnings.map((one) => one.match(LEFT_BEHIND)).find(Boolean) ?? [];
   if (!lost && !hasNewReceiver(form)) return null;
   const labels = lost?.split(", ").map((one) => credentialLabel(one, use));
   return html`
