@@ -37,6 +37,7 @@ async def apply_recipe(
     """Creates or changes one destination, unless somebody else changes it meanwhile. `adjusted`
     applies the command's other options."""
     from spillway.client import Destination, InvalidArgument
+    from spillway.client.files.explicit_removals import emptied_by_blanks
     from spillway.client.files.policy_changes import compared
     from spillway.client.files.policy_file import in_file
     from spillway.client.files.recipes.applying import applied, worded_changes, worded_kept
@@ -47,6 +48,7 @@ async def apply_recipe(
         raise already_exists(name)
     merged = applied(found, blanks, old, reset)
     new = adjusted(merged.destination)
+    remove = [*remove, *emptied_by_blanks(found, blanks)]
     try:
         if dry_run:
             new = await Validator(admin).check(new, remove)

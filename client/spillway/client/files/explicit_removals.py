@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from spillway.client.files.policy_file import is_output, tables_of_kind
+from spillway.client.files.policy_text import tables_in
+from spillway.client.files.recipes import Recipe
 
 # Recipes fill these lists, and operators set them by an option in order to replace the recipe's.
 REPLACED_LISTS = frozenset(("consent_categories", "segment_names", "http.withhold_from_tenants"))
@@ -33,6 +35,18 @@ def emptied_texts(texts: Mapping[str, str]) -> list[str]:
         key
         for key, text in texts.items()
         if key in REPLACED_LISTS or text.strip().lower() in ("", "false", "no", "0")
+    ]
+
+
+def emptied_by_blanks(found: Recipe, given: Mapping[str, str]) -> list[str]:
+    """Returns the headers and values that a recipe leaves out because their blanks are empty."""
+    empty = [f"<{name}>" for name, text in given.items() if not text]
+    http = tables_in(found.path, found.text).get("http", {})
+    return [
+        f"http.{table}.{name}"
+        for table in ("headers", "values")
+        for name, text in http.get(table, {}).items()
+        if text in empty
     ]
 
 

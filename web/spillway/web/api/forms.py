@@ -28,7 +28,7 @@ from spillway.client.admin.convert import (
     verdict_from_pb,
 )
 from spillway.client.errors import InvalidArgument
-from spillway.client.files.explicit_removals import emptied_texts
+from spillway.client.files.explicit_removals import emptied_by_blanks, emptied_texts
 from spillway.client.files.field_texts import key_of, texts_of, with_texts
 from spillway.client.files.policy_changes import compared, worded
 from spillway.client.files.recipes import blanks_at, recipe
@@ -156,6 +156,8 @@ class Forms:
             # An etag shows that the caller has seen the values that its fields replace.
             texts = form.fields or {}
             remove = [*(form.remove or ()), *(texts if form.etag else emptied_texts(texts))]
+            if form.recipe:
+                remove += emptied_by_blanks(recipe(form.recipe), form.set or {})
 
         if form.validate_only:
             try:
