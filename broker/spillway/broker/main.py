@@ -222,7 +222,8 @@ def restore(argv: list[str]) -> int:
         "more.\n  All destinations are paused, and stored tokens and write keys wait, because the "
         "backup lacks later erasures and revocations.\n  Repeat those, and the suppressions and "
         f"other changes made since then, and run:\n    {program()} cluster resume     (--archive "
-        "STORE repeats the erasures that an archive lists)"
+        "STORE repeats the erasures that an archive lists)\n  With --auth tokens, start the node "
+        "with --admin-token-file, and use that token for these commands."
     )
     _print_links(links)
     return 0

@@ -390,7 +390,8 @@ class Authenticator:
             raise Unavailable(
                 "the cluster was restored from a backup, and accepts no stored token or write key "
                 "until an operator has repeated the revocations and run `spillway cluster resume`; "
-                "use the token of a node's admin_token_file for that"
+                "use the token of a node's admin_token_file for that, or restart a node with "
+                "--admin-token-file if none has one"
             )
         # The permissions of links are not cached, as the many links would displace the tokens of
         # producers. By `link`, `auth.access` limits the caller to the calls that links may make,
