@@ -323,7 +323,7 @@ def test_a_later_import_undoes_no_change_that_was_made_in_spillway(hub):
         "corrects": (*subscribe, "--url", "https://old.example.com/in?key=2"),
         "chooses": (*subscribe, "--event", "a"),
         "rotates": ("secret", "rotate", hub.destination, "NAME"),
-        "rekeys": (*subscribe, "--header", "X-Key=2"),
+        "rekeys": (*subscribe, "--url", "https://old.example.com/in?key=1", "--header", "X-Key=2"),
     }
 
     def export(**fields):

@@ -393,12 +393,11 @@ async def test_marks_outlast_an_operator_who_does_not_know_them(leader):
     """A URL stays a customer's while it has the same host, and a header while it has the same
     value."""
     await patch(leader, http={"url": OWN, "headers": {"A": "1", "B": "1"}, "oauth2": LOGIN})
-    change = await leader.set_tenant(
+    await leader.set_tenant(
         http={"url": OWN + "/2", "headers": {"a": "1", "B": "2"}, "oauth2": LOGIN},
         policy={"weight": 2},
     )
     assert await marks(leader) == ["headers.a", "oauth2", "url"]
-    assert [golden(one).partition(":")[0] for one in change.warnings] == ["http.url"]
     await patch(leader, customer=False, http={"url": OTHER}, move=True)
     assert await marks(leader) == ["headers.a", "oauth2"]
 

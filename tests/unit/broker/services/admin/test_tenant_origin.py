@@ -73,6 +73,28 @@ async def test_credentials_belong_to_the_first_url_and_go_with_it(leader):
     assert "hush" not in str(await stored(leader))
 
 
+@pytest.mark.parametrize("field", CREDENTIALS)
+@pytest.mark.parametrize("shown_by", ["url", "etag"])
+async def test_an_operators_credentials_reach_a_customers_url_only_knowingly(
+    leader, field, shown_by
+):
+    """The operator repeats a change after the customer has moved to its own server."""
+    http = {field: CREDENTIALS[field]}
+    await update(leader, {"url_per_tenant": True})
+    await patch(leader, customer=False, http={"url": OLD, **http})
+    await patch(leader, http={"url": NEW})
+    with pytest.raises(Refused, match=r"sent to https://new\.example, which the customer chose"):
+        await patch(leader, customer=False, http=http)
+    assert "hush" not in str(await stored(leader))
+
+    if shown_by == "url":
+        await patch(leader, customer=False, http={"url": NEW, **http})
+    else:
+        await patch(leader, customer=False, http=http, etag=(await stored(leader)).etag)
+    await patch(leader, customer=False, http=http)
+    assert "hush" in str(await stored(leader))
+
+
 async def test_a_client_secret_does_not_follow_its_token_url(leader):
     await patch(leader, http={"url": OLD, "oauth2": LOGIN})
     await patch(leader, http={"oauth2": {"token_url": NEW}})

@@ -32,6 +32,7 @@ from spillway.broker.services.admin.convert.customer_choices import with_custome
 from spillway.broker.services.admin.convert.customer_parts import (
     check_and_mark,
     check_further_endpoint,
+    check_meant_for_url,
     keep_marks,
 )
 from spillway.broker.services.admin.convert.deleted_endpoints import check_revival, with_deletion
@@ -407,6 +408,8 @@ def _settle_endpoint(
     # A fallback and an omission may have the same path. The first says more.
     first = {removal.path: removal for removal in reversed(removals)}
     check_removals(field, reversed(first.values()), request.remove)
+    if not (request.as_customer or supplied.url or given.etag):
+        check_meant_for_url(field, old, new, public)
 
     # A warehouse gets no requests, and a receiver that has moved expects the same signature.
     may_sign = item.spare_secret and not target.warehouse and "signing_secrets" not in named

@@ -37,6 +37,7 @@ from spillway.contract.http.customers import (
 from spillway.contract.http.fields import EXPRESSIONS, FIELDS, HIDDEN
 from spillway.contract.http.headers import is_reserved
 from spillway.contract.http.inheritance import effective
+from spillway.contract.http.origins import origin_of
 from spillway.contract.http.secrets import SEALED, used_in
 from spillway.v1.admin_service_pb2 import HttpTarget, Tenant
 from spillway.v1.http_pb2 import Endpoint
@@ -82,6 +83,27 @@ def keep_marks(field: str, old: Endpoint, new: Endpoint, given: Endpoint) -> Non
             part if part.startswith(_VALUE) else part.lower() for part in given.set_by_customer
         }
         _mark(new, unchanged | named & after.keys())
+
+
+def check_meant_for_url(
+    field: str, old: Endpoint, new: Endpoint, public_values: Collection[str]
+) -> None:
+    """Refuses an operator's new credentials at a URL that the customer chose. It is for changes
+    whose author may not have seen that URL, and may mean the server that the tenant had before.
+    `new.set_by_customer` must be up to date. Raises RequestError."""
+    if URL not in new.set_by_customer:
+        return
+    before, after = (
+        _parts(http) | {f"secrets.{name}": (text,) for name, text in http.secrets.items()}
+        for http in (old, new)
+    )
+    harmless = {*new.set_by_customer, *map(value_part, public_values)}
+    if added := sorted(part for part in after.keys() - harmless if after[part] != before.get(part)):
+        raise RequestError(
+            f"{field}.http",
+            f"{', '.join(added)} would be sent to {origin_of(new.url)}, which the customer chose. "
+            "If you mean that, give the tenant's URL (--url) or its etag in the same change",
+        )
 
 
 def check_and_mark(field: str, old: Tenant, new: Tenant, given: Tenant, target: HttpTarget) -> None:

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from spillway.contract.http.addresses import special_host
 from spillway.contract.http.authentication import logins_of
-from spillway.contract.http.customers import TLS, URL, header_part, value_part
+from spillway.contract.http.customers import TLS, URL
 from spillway.contract.http.fields import (
     AUTHENTICATION,
     CREDENTIALS,
@@ -106,18 +106,6 @@ def customer_url_warnings(http: HttpTarget, own: Endpoint) -> list[str]:
         warnings.append(
             "http.signing_secrets: requests to a customer's URL are signed only with the tenant's "
             "own secrets; create a signing secret"
-        )
-    parts = [
-        *map(header_part, sorted(own.headers)),
-        *(credentials.name for credentials in logins_of(own)),
-        # This adds TLS only if the tenant has that field.
-        *[TLS] * own.HasField("tls"),
-        *map(value_part, sorted(own.values)),
-    ]
-    if operator_parts := [part for part in parts if part not in own.set_by_customer]:
-        warnings.append(
-            "http.url: a customer chose this URL, and it receives what an operator set for the "
-            f"tenant ({', '.join(operator_parts)})"
         )
     return warnings
 
