@@ -114,6 +114,29 @@ func (a *attribute) checkRenewed(credentials []*attribute, config, prior, plan o
 		strings.Join(old, ", "), secretsVersion, moveCredentials)}
 }
 
+// checkCustomersURL returns *refused if an update would send configured secrets to a URL that the customer chose. An update starts from
+// what is stored, so nodes cannot tell that the configuration does not know this URL.
+func (a *attribute) checkCustomersURL(base *pb.Tenant, config, prior, plan object) error {
+	hasURL := lookUp(config, "http.url") != nil || lookUp(config, "http.url_wo") != nil
+	if hasURL || config[moveCredentials] == true || !slices.Contains(base.GetHttp().GetSetByCustomer(), "url") {
+		return nil
+	}
+	var sent []string
+	for _, secret := range a.secrets() {
+		for name := range secret.names(lookUp(config, secret.path)) {
+			if !secret.MadeByNodes && (rotates(prior, plan) || !slices.Contains(listOf(prior[secretNames]), any(name))) {
+				sent = append(sent, name)
+			}
+		}
+	}
+	if sent == nil {
+		return nil
+	}
+	slices.Sort(sent)
+	return &refused{"http", fmt.Sprintf("%s would be sent to %s, which the customer chose. Take that out of the configuration, or set %s = "+
+		"true if it is meant for this receiver", strings.Join(sent, ", "), originOf(base.GetHttp().GetUrl()), moveCredentials)}
+}
+
 // withoutOldCredentials returns the update of a tenant's `http`. That is `message`, unless stored credentials would reach another origin.
 func (r *managed) withoutOldCredentials(ctx context.Context, base *pb.Tenant, message proto.Message, config, prior, plan object) (proto.Message, error) {
 	if base.GetHttp() == nil {

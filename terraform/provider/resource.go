@@ -137,6 +137,9 @@ func (r *managed) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest
 		r.schema.warnOfNewDefaults(written, config, prior, &resp.Diagnostics)
 		r.try(ctx, r.schema.expanded(r.valuesOf(req.Config.Raw)), prior, &resp.Diagnostics) // without sealed text
 	}
+	if prior != nil && len(resp.RequiresReplace) == 0 {
+		r.checkSecrets(ctx, config, prior, whole(plan), &resp.Diagnostics)
+	}
 }
 
 // valuesOf returns a configuration, plan or state with the keys that nodes have.
@@ -305,6 +308,9 @@ func (r *managed) updateOf(ctx context.Context, base proto.Message, config, prio
 		return values, message, err
 	}
 	if err := r.schema.nameLostRules(values, prior); err != nil {
+		return nil, nil, err
+	}
+	if err := r.schema.checkCustomersURL(tenant, config, prior, plan); err != nil {
 		return nil, nil, err
 	}
 	values[updateMask], values[signingSecret] = r.schema.changedFields(config, prior, plan), prior[signingSecret]

@@ -610,9 +610,9 @@ def test_no_policy_field_is_named_in_go() -> None:
 
 
 async def test_secrets_change_only_when_asked(tofu: Tofu, client: Client) -> None:
-    """An update of another field keeps all secrets: those of the file, though the file now has
-    other values, those that Spillway made, those that an operator added, and a customer's. A new
-    version stores the file's again."""
+    """An update of another field keeps all secrets: those that have left the file, those that
+    Spillway made, those that an operator added, and a customer's. Other values in the file fail
+    the plan, until a new version stores them."""
     admin = client.admin
     destination: dict[str, Any] = {
         "name": "kept",
@@ -647,10 +647,14 @@ async def test_secrets_change_only_when_asked(tofu: Tofu, client: Client) -> Non
     before = await https()
     assert before[0].signing_secret_ends and before[2].set_by_customer
 
-    destination["http"]["headers"], own["http"] = (
-        {"A": "a2"},
-        {"url_wo": "https://a.example/two", "values": {"key": "k2"}},
-    )
+    def refusal() -> str:
+        tofu.write(destination={"d": destination}, tenant={"own": own, "customer": customer})
+        (error,) = tofu.errors("plan")
+        return str(error["detail"])
+
+    destination["http"]["headers"] = {"A": "a2"}
+    assert "is stored: http.headers.A. To store" in refusal()
+    destination["http"]["headers"] = {"A": "a1"}
     assert apply() == {}
     assert "stay in use: http.headers.B." in tofu.said()
     destination["weight"] = own["weight"] = customer["weight"] = 2
@@ -658,6 +662,8 @@ async def test_secrets_change_only_when_asked(tofu: Tofu, client: Client) -> Non
     assert await https() == before
 
     destination["http"]["headers"]["New"] = "n1"  # needs no new version, and changes no other
+    own["http"] = {"url_wo": "https://a.example/two", "values": {"key": "k2"}}
+    assert "http.url_wo, http.values.key" in refusal()
     own["secrets_version"] = customer["secrets_version"] = 2
     own["remove"] = ["http.headers.By-Hand"]
     apply()
@@ -666,9 +672,8 @@ async def test_secrets_change_only_when_asked(tofu: Tofu, client: Client) -> Non
         replace(before[1], url="https://a.example/two", values={"key": "k2"}, headers={}),
         before[2],
     ]
-    destination["secrets_version"] = 2
-    tofu.write(destination={"d": destination}, tenant={"own": own, "customer": customer})
-    assert "http.headers.B" in str(tofu.errors("plan"))
+    destination["secrets_version"], destination["http"]["headers"]["A"] = 2, "a2"
+    assert "http.headers.B" in refusal()
     destination["remove"] = ["http.headers.B"]
     assert apply() == {"destination.d": "update"}
     assert (await https())[0] == replace(before[0], headers={"A": "a2", "New": "n1"})

@@ -113,6 +113,27 @@ async def test_recipes_hold_where_secrets_are_sealed(provider, secure, tmp_path)
     )
 
 
+def test_a_changed_secret_fails_the_plan_although_it_is_sealed(provider, secure, tmp_path):
+    tofu = Tofu(
+        tmp_path / "work",
+        provider,
+        SPILLWAY_ADDRESS=secure.addresses[0],
+        SPILLWAY_TOKEN=ADMIN_TOKEN,
+        SPILLWAY_TLS_CA=secure.trust["tls_ca"],
+    )
+    http = {"url": "https://a.example", "headers": {"X-Key": "old"}}
+    own = {"destination": "${spillway_destination.d.name}", "name": "acme", "http": http}
+    shared = {"name": "changed", "http": http}
+    tofu.write(destination={"d": shared}, tenant={"t": own})
+    tofu.apply()
+    assert tofu.plan() == {}
+    for label, changed in (("tenant.t", own), ("destination.d", shared)):
+        changed["http"] = http | {"headers": {"X-Key": "new"}}
+        tofu.write(destination={"d": shared}, tenant={"t": own})
+        (error,) = tofu.errors("plan")
+        assert error["address"] == f"spillway_{label}" and "X-Key" in error["detail"]
+
+
 async def test_a_generated_configuration_takes_any_key_and_any_json(tofu, client):
     """OpenTofu writes such keys without quotes, and JSON as a call of jsonencode."""
     names = ["for", "007", "a.b", "a b", '"q"', "é\\", "$${x}"]

@@ -238,3 +238,20 @@ async def test_a_destroyed_tenants_events_do_not_fall_back_to_the_shared_url(tof
     assert await disabled() == {"url": False, "events": True} and "exists" not in tofu.said()
     tofu.apply("-destroy")
     assert not await admin.get_destinations(["fallback"])
+
+
+async def test_a_secret_is_not_restored_at_a_url_that_the_customer_chose(tofu, client):
+    """The node has removed the operator's key along with the old origin."""
+    admin = client.admin
+    await admin.create_destination(Destination("left", http=HttpTarget(url_per_tenant=True)))
+    own = {"destination": "left", "name": "acme", "http": {"headers": {"X-Key": "ours"}}}
+    tofu.write(tenant={"own": own})
+    tofu.apply()
+    await admin.patch_tenants(
+        "left", [Tenant("acme", Endpoint(NEW))], ["http.url", "http.headers"], as_customer=True
+    )
+    assert "http.headers.X-Key would be sent to https://new.example" in refusals(tofu)["own"]
+
+    tofu.write(tenant={"own": own | {"move_credentials": True}})
+    tofu.apply()
+    assert "X-Key" in (await admin.get_tenant("left", "acme")).http.headers
