@@ -108,6 +108,9 @@ class Model:
                 return not parts <= endpoint.by_customer
             case c.Edit():
                 old = self.endpoints[change.endpoint]
+                has_credentials = change.settings.credentials.keys() - {SIGNING}
+                if has_credentials and not change.settings.url and URL in old.by_customer:
+                    return True
                 return self._falls_back(old, self._edited(old, change, by_customer))
             case c.DeleteTenant():
                 return not change.fall_back
