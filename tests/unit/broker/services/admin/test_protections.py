@@ -95,6 +95,15 @@ async def test_a_setting_of_the_policy_goes_only_by_name(leader, path, value):
     await update(leader, [path], http=URL)
 
 
+async def test_the_mark_of_a_host_goes_only_by_name(leader):
+    """An older command line drops it from a destination in which it changes something else."""
+    plain, path = {"label": "Domain", "secret": False}, "needs.values.domain.host"
+    await update(leader, policy={"needs": {"values.domain": plain | {"host": True}}}, http=URL)
+    with naming(path):
+        await update(leader, policy={"needs": {"values.domain": plain}}, http=URL)
+    await update(leader, [path], policy={"needs": {"values.domain": plain}}, http=URL)
+
+
 async def test_a_header_may_be_left_out_for_another_receiver_but_not_in_a_move(leader):
     await update(leader, http=URL | {"headers": {"X-Key": "k"}})
     other = {"url": "https://other.example/"}

@@ -54,6 +54,10 @@ def destination_removals(
         yield Removal("segment_all", f'the rule to {old.segment_all} "All": false in events')
     if old.needs and not new.needs:
         yield Removal("needs", "the list of settings that each tenant must provide")
+    # An older client does not know this mark, and writes the needs back without it.
+    for part, need in sorted(old.needs.items()):
+        if need.host and part in new.needs and not new.needs[part].host:
+            yield Removal(f"needs.{part}.host", "the rule that keeps credentials with their host")
     if old.keep_delivered_ms and not new.keep_delivered_ms:
         yield Removal("keep_delivered", "the delivered messages that are retained for replays")
 
