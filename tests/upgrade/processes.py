@@ -19,11 +19,12 @@ from testkit.ports import free_ports
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.waiting import until
 
-# The path in every release.
+# Runs the command of whichever version comes first in PYTHONPATH. Its module differs between them.
 SPILLWAY = (
     sys.executable,
     "-c",
-    "import sys; from spillway.client.cli import main; sys.exit(main())",
+    "import sys; from importlib.metadata import distribution; "
+    "sys.exit(distribution('spillway').entry_points['spillway'].load()())",
 )
 
 

@@ -76,6 +76,7 @@ class Release:
         # Its commands, too, would be found by the entry points of the current tree.
         commands = project["project"]["entry-points"]["spillway.commands"]
         (told / "entry_points.txt").write_text(
+            f"[console_scripts]\nspillway = {project['project']['scripts']['spillway']}\n"
             "[spillway.commands]\n"
             + "".join(f"{name} = {code}\n" for name, code in commands.items())
         )
@@ -85,8 +86,9 @@ class Release:
         """Environment for processes. Its paths come before the installed ones, which lead to the
         current tree."""
         code = (
-            "import spillway.broker.app as a, spillway.client.cli as c; print(a.__file__, "
-            "c.__file__, c.main.__code__.co_filename)"
+            "import spillway.broker.app as a, spillway.client as c, importlib.metadata as m; "
+            "main = m.distribution('spillway').entry_points['spillway'].load(); "
+            "print(a.__file__, c.__file__, main.__code__.co_filename)"
         )
         where = subprocess.run(
             [sys.executable, "-c", code],

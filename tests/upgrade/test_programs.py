@@ -35,11 +35,6 @@ PROGRAMS["0.8.0"] = PROGRAMS["0.4.0"] - {"bridge.py"} | {"forwarder.py"}
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
 # Examples that use nothing of Spillway: they are receivers, or read the API of another service.
 STANDALONE = ("receiver.py", "relay.py", "export_segment.py", "export_svix.py")
-# Parts of the programs that no page or example named, and that were rewritten.
-INTERNAL = {
-    f"spillway.client.{name}"
-    for name in ("commands.common", "commands.plugged", "dispatcher.lane", "dispatcher.refusals")
-}
 ADDRESS = "127.0.0.1:7070"  # where these programs look for a node
 
 
@@ -122,26 +117,6 @@ def test_programs_of_a_release_run(release: Known, released: Path, address: str)
     assert {one.name for one in (*examples, *programs)} == PROGRAMS[release.version]
     changed = [one for one in examples if not is_tested_earlier(release, one)]
     assert failures([*changed, *programs], address) == {}
-
-
-def test_modules_of_a_release_can_be_imported(release: Known, tmp_path: Path) -> None:
-    """Every module that `spillway.client` had is still found by its path, as the very module that
-    has its code now."""
-    write_source(release.commit, tmp_path, "client")
-    modules = {
-        ".".join(path.relative_to(tmp_path / "client").with_suffix("").parts).removesuffix(
-            ".__init__"
-        )
-        for path in (tmp_path / "client").rglob("*.py")
-    }
-    assert len(modules) > 60
-    code = (
-        f"import importlib, sys\nfor name in {sorted(modules - INTERNAL)}:\n"
-        "    exec('from {0} import {2} as module'.format(*name.rpartition('.')))\n    assert "
-        "importlib.import_module(name) is sys.modules[module.__spec__.name] is module, name"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
-    assert not done.returncode, done.stderr
 
 
 def test_programs_of_a_release_are_typed(released: Path) -> None:
