@@ -23,8 +23,8 @@ from tests.waiting import until
 SPILLWAY = (
     sys.executable,
     "-c",
-    "import sys; from importlib.metadata import distribution; "
-    "sys.exit(distribution('spillway').entry_points['spillway'].load()())",
+    "import sys; from importlib.metadata import entry_points; "
+    "sys.exit(entry_points(group='console_scripts')['spillway'].load()())",
 )
 
 

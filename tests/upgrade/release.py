@@ -87,7 +87,7 @@ class Release:
         current tree."""
         code = (
             "import spillway.broker.app as a, spillway.client as c, importlib.metadata as m; "
-            "main = m.distribution('spillway').entry_points['spillway'].load(); "
+            "main = m.entry_points(group='console_scripts')['spillway'].load(); "
             "print(a.__file__, c.__file__, main.__code__.co_filename)"
         )
         where = subprocess.run(
