@@ -9,32 +9,28 @@ from __future__ import annotations
 
 import shutil
 import struct
-import time
 from array import array
 from collections import deque
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
-from rocksdict import Cache, IngestExternalFileOptions, Rdict, SstFileWriter, WriteBatch
+from rocksdict import IngestExternalFileOptions, Rdict, SstFileWriter
 from spillway.broker.core import rows
 from spillway.broker.core.shard.dedup import BLOCK_IDS
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.cluster.state_store import (
-    BLOCK_CACHE_BYTES,
-    BLOCK_CACHE_BYTES_MAX,
     FILE_BYTES,
     FIRST_LEVEL_BYTES,
     LEVEL_FACTOR,
-    WRITE_BUFFER_BYTES,
     StateStore,
+    block_cache,
     store_options,
 )
 
 SHARDS = range(1, 17)
 # What an id takes in a compressed file: its own row, and its place in a block.
 ROW_BYTES, IN_BLOCK_BYTES = 33, 18
-RAW_BATCH_IDS = 500
 HOUR_MS = 3_600_000
 # The ids that do not expire during a run do so from this long after its start.
 LATER_MS = 12 * HOUR_MS
@@ -53,7 +49,7 @@ def fill(path: Path, ids: int, known: dict[int, list[bytes]], expired: int, now_
     # empty, and have only as many levels as are filled.
     shutil.rmtree(path)
     levels = _ids_by_level(ids)
-    options = store_options(Cache(BLOCK_CACHE_BYTES))
+    options = store_options(block_cache())
     options.set_num_levels(len(levels) + 1)
     options.set_disable_auto_compactions(True)
     db = Rdict(str(path), options, {"default": options})
@@ -82,43 +78,6 @@ def fill(path: Path, ids: int, known: dict[int, list[bytes]], expired: int, now_
     for key, value in present:
         db[key] = value
     db.close()
-
-
-def raw_costs(path: Path, known: dict[int, list[bytes]], ids: int) -> dict[str, float]:
-    """Returns the µs of CPU time that RocksDB takes to find each of the `known` ids, and to look up
-    and write each of `ids` new ones. Nothing expires. The times include its background threads."""
-    store = StateStore(path)
-    prefixes = {shard: store.group(shard).prefix + rows.DEDUP for shard in SHARDS}
-    store.close()
-    options = store_options(Cache(BLOCK_CACHE_BYTES_MAX), WRITE_BUFFER_BYTES)
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES)
-    db = Rdict(str(path), options, {"default": options})
-    random, value = Random(0), rows.dedup_row(1, 1)
-
-    def write(count: int) -> float:
-        began = time.process_time()
-        for _ in range(count // RAW_BATCH_IDS):
-            prefix, batch = prefixes[random.choice(SHARDS)], WriteBatch(raw_mode=True)
-            for _ in range(RAW_BATCH_IDS):
-                key = prefix + random.randbytes(DIGEST_BYTES)
-                db.get(key)
-                batch.put(key, value)
-            db.write(batch)
-        while db.property_int_value("rocksdb.compaction-pending") or db.property_int_value(
-            "rocksdb.num-running-compactions"
-        ):
-            time.sleep(0.5)
-        return round((time.process_time() - began) / count * 1e6, 1)
-
-    write(ids // 10)  # This warms the cache.
-    keys = [prefixes[shard] + digest for shard, digests in known.items() for digest in digests]
-    began = time.process_time()
-    if not all(map(db.get, keys)):
-        raise RuntimeError("the store lacks an id that it should have")
-    duplicate_us = round((time.process_time() - began) / len(keys) * 1e6, 1)
-    new_us = write(ids)
-    db.close()
-    return {"new_us": new_us, "duplicate_us": duplicate_us}
 
 
 def _ids_by_level(ids: int) -> list[int]:

@@ -7,8 +7,7 @@ cost. The CPU time is that of the whole process, with RocksDB's flushes and comp
 Compactions come in bursts, which a row with few events would get whole or not at all. So their time
 is spread over all new events.
 
-The raw limit is what the ids add to RocksDB alone, in the same two stores: to one lookup and one
-write for a new id, and to one lookup for a duplicate.
+The raw limit is what the ids add to RocksDB alone, in the same two stores; see `dedup_raw`.
 """
 
 from __future__ import annotations
@@ -29,7 +28,8 @@ from spillway.contract.hashing import queue_key, shard_of
 from spillway.v1 import simple_service_pb2 as pb
 from spillway.v1.simple_service_pb2_grpc import SimpleServiceStub
 
-from bench.harness.dedup_store import SHARDS, fill, raw_costs
+from bench.harness.dedup_raw import raw_costs
+from bench.harness.dedup_store import SHARDS, fill
 from bench.harness.nodes import Nodes, open_nodes
 from bench.harness.usage import TICKS, exact_cpu_seconds, meter, peak_rss_bytes, tree_bytes
 from bench.plan import Plan, say
@@ -41,8 +41,6 @@ TENANTS, KEYS = 200, 10_000
 CALL_EVENTS = 500
 # The rows with new ids: the events in a call, and the part of `events` that the row sends.
 NEW_IDS = {"single": (1, 200), "batch": (20, 20), "bulk": (CALL_EVENTS, 1)}
-# Without messages beside them, it takes more ids to cause compactions.
-RAW_IDS_PER_EVENT = 5
 PAYLOAD = b"x" * 100
 CALL_SECONDS = 120.0
 # A node has finished its compactions when it uses less of a core than this.
@@ -60,20 +58,22 @@ def measure(plan: Plan) -> dict[str, Any]:
 
 
 def prepare(directory: Path, ids: int, events: int) -> None:
-    """Leaves the data of a node that has the route and `ids` ids. `events` of them have just
-    expired."""
+    """Leaves the data of a node that has the route and `ids` ids. Some have just expired:
+    `events` for the measured calls, and as many for the warm-up, which deletes two for each new
+    id."""
     with open_nodes(directory) as nodes, Client(nodes.addresses) as client:
         client.admin.create_destination(DESTINATION)
         client.admin.create_route(Route(ROUTE, (RouteTarget(DESTINATION),)))
     if not ids:
         return
-    fill(directory / "n1" / "state", ids, _known_digests(events), events, int(time.time() * 1000))
+    known = _digests(_repeated(events))
+    fill(directory / "n1" / "state", ids, known, 2 * events, int(time.time() * 1000))
 
 
-def _known_digests(events: int) -> dict[int, list[bytes]]:
-    """Returns the digests of the ids that are sent as duplicates, by shard."""
+def _digests(numbers: range) -> dict[int, list[bytes]]:
+    """Returns the digests of these events' ids, by shard."""
     known = defaultdict(list)
-    for number in _repeated(events):
+    for number in numbers:
         queue = queue_key(ROUTE, *_user(number))
         known[shard_of(queue, len(SHARDS))].append(dedup_digest(queue, f"id-{number}"))
     return known
@@ -81,9 +81,9 @@ def _known_digests(events: int) -> dict[int, list[bytes]]:
 
 def raw_limit(directory: Path, events: int) -> dict[str, dict[str, float]]:
     """Returns the µs that the bare stores of the stopped nodes take for an id."""
-    known = _known_digests(events)
+    known = _digests(_repeated(events)[1::2])
     found = {
-        name: raw_costs(directory / name / "n1" / "state", known, RAW_IDS_PER_EVENT * events)
+        name: raw_costs(directory / name / "n1" / "state", known, events, expiring=name == "full")
         for name in ("empty", "full")
     }
     say(f"dedup: RocksDB alone: {found}")
@@ -97,13 +97,15 @@ def compare(directory: Path, events: int) -> dict[str, Any]:
         nodes = {
             name: stack.enter_context(open_nodes(directory / name)) for name in ("empty", "full")
         }
-        # This warms the caches, and gives the empty node the ids that are repeated later.
+        # The empty node gets the ids that are repeated later.
         _send({"empty": nodes["empty"]}, _repeated(events))
-        _send(nodes, range(-events // 20, 0))
+        # This warms the caches. It also causes the compactions that bring the filled store's first
+        # levels into the form and the sizes that they have in a running node.
+        _send(nodes, range(-events // 2, 0))
         for i, (row, (size, part)) in enumerate(NEW_IDS.items(), 3):
             rows[row] = _send(nodes, range(i * events, i * events + events // part), size)
         _spread_background(rows, list(nodes))
-        rows["duplicates"] = _send(nodes, _repeated(events), duplicates=True)
+        rows["duplicates"] = _send(nodes, _repeated(events)[::2], duplicates=True)
         peak_rss = {name: peak_rss_bytes(node.pids["n1"]) for name, node in nodes.items()}
 
     errors = []
@@ -184,7 +186,8 @@ def _wait_until_idle(pid: int) -> None:
 
 def _repeated(events: int) -> range:
     """Returns the numbers of the events that are sent as duplicates. Those write no rows, so fewer
-    are enough."""
+    are enough. The nodes and the bare stores each get half, so that neither reads what the other
+    has brought into the page cache."""
     return range(2 * events, 2 * events + events // 10)
 
 

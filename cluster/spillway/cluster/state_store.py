@@ -45,7 +45,6 @@ from rocksdict import (
     BlockBasedIndexType,
     BlockBasedOptions,
     Cache,
-    DataBlockIndexType,
     DBCompressionType,
     Options,
     Rdict,
@@ -80,10 +79,10 @@ FORMAT = 1
 WRITE_BUFFER_BYTES = 16 << 20
 # The block cache grows with the store's files, between these sizes, so that it has room for their
 # Bloom filters. Each new dedup id asks one filter in every level, at a random place.
-BLOCK_CACHE_BYTES, BLOCK_CACHE_BYTES_MAX = 16 << 20, 192 << 20
-# It gets this part of the files' size. A dedup id takes 50 bytes in them, and 10 bits in a filter.
+BLOCK_CACHE_BYTES, BLOCK_CACHE_BYTES_MAX = 16 << 20, 256 << 20
+# It gets this part of the files' size. A dedup id takes 50 bytes in them, and 13 bits in a filter.
 # RocksDB's estimate of the number of rows is no guide, as it is often half of the truth.
-_CACHE_PART = 32
+_CACHE_PART = 20
 # The size of a file, and of all files in level 1.
 FILE_BYTES, FIRST_LEVEL_BYTES = 8 << 20, 64 << 20
 # Each level is this many times as large as the one before, and a row is rewritten about this many
@@ -156,7 +155,7 @@ class StateStore:
 
         try:
             path.mkdir(parents=True, exist_ok=True)
-            self._cache = Cache(BLOCK_CACHE_BYTES)
+            self._cache = block_cache()
             options = store_options(self._cache, write_buffer_bytes)
             # Without options for the column family, RocksDB would reuse those of its last run.
             self.db = Rdict(str(path), options, {"default": options})
@@ -789,6 +788,12 @@ def ranges_of(group_id: int) -> list[tuple[bytes, bytes]]:
     ]
 
 
+def block_cache() -> Cache:
+    """Returns a cache of the largest size, since this kind can shrink but not grow beyond its first
+    size. A hit takes no lock, and touches less memory than in RocksDB's default kind."""
+    return Cache.new_hyper_clock_cache(BLOCK_CACHE_BYTES_MAX, 0)
+
+
 def store_options(cache: Cache, write_buffer_bytes: int = WRITE_BUFFER_BYTES) -> Options:
     """Returns options for small and bounded memory, few threads, and little rewriting."""
     options = base_options()
@@ -828,13 +833,13 @@ def store_options(cache: Cache, write_buffer_bytes: int = WRITE_BUFFER_BYTES) ->
 
     table = BlockBasedOptions()
     table.set_block_cache(cache)
-    table.set_bloom_filter(10, False)
-    table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
+    # One in 400 lookups then reads a block of a file for nothing, often from the disk.
+    table.set_bloom_filter(13, False)
     # Keeps indexes and filters in the cache, in parts, so that memory is bounded whatever
-    # the backlog.
+    # the backlog. With smaller parts, a lookup spends most of its time on finding the part.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
-    table.set_metadata_block_size(4096)
+    table.set_metadata_block_size(32 << 10)
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_top_level_index_and_filter(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)

@@ -46,7 +46,8 @@ def test_options_are_those_of_the_first_start(store: Callable[[Path], Any], tmp_
         found.append(options(tmp_path / "db"))
     assert found[0] == found[1] == found[2]
     if store is StateStore:
-        assert found[2]["filter_policy"] == "bloomfilter" and found[2]["capacity"] == str(16 << 20)
+        assert found[2]["filter_policy"] == "bloomfilter"
+        assert found[2]["capacity"] == str(state_store.BLOCK_CACHE_BYTES_MAX)
 
 
 def test_the_cache_grows_with_the_files_up_to_its_limit(

@@ -13,9 +13,11 @@ use leaves a *mark* on the minute of the earlier one, and the ids of marked minu
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from spillway.broker.core import rows
+from spillway.broker.core.entry import Option
 from spillway.broker.core.shard.overlay import PRESENT
 from spillway.broker.core.shard.stored_part import (
     Removal,
@@ -49,9 +51,9 @@ class DedupIds:
         self._view = view
         # Digest -> (sequence of its message, remembered until).
         self._new: dict[bytes, tuple[int, int]] = {}
-        # The ids that `first_with` has not found. Only `claim` can change that, so the leader
-        # need not read their rows again.
-        self._unclaimed: set[bytes] = set()
+        # The rows that were read for ids that have not been claimed since, or None for an id
+        # without a row. Otherwise a row changes only by being deleted once it no longer counts.
+        self._unclaimed: dict[bytes, bytes | None] = {}
         # All earlier rows of due ids are deleted, and a scan would have to skip each of them.
         self._due_from = rows.DEDUP_DUE
         self._blocks_from = rows.DEDUP_BLOCK
@@ -62,6 +64,21 @@ class DedupIds:
         """Counts the ids that are not in the store yet."""
         return len(self._new)
 
+    def read_ahead(self, options: Iterable[Option]) -> None:
+        """Reads the rows of a batch's ids at once, which costs less than one by one."""
+        if len(self._unclaimed) >= UNCLAIMED_MAX:
+            self._unclaimed.clear()
+        digests = [
+            digest
+            for option in options
+            if (digest := option.digest)
+            and digest not in self._unclaimed
+            and digest not in self._new
+        ]
+        if len(digests) > 1:
+            values = self._view.get_many([rows.DEDUP + digest for digest in digests])
+            self._unclaimed.update(zip(digests, values, strict=True))
+
     def first_with(self, digest: bytes, now: int, floor: int) -> int:
         """Returns the sequence of the message that has this id, or 0 if there is none. Sequences
         below `floor` do not count.
@@ -69,22 +86,18 @@ class DedupIds:
         It claims nothing, so the leader can use it to predict whether a record will be stored.
         """
         first, remembered_until = self._known(digest)
-        if not first and not remembered_until:
-            if len(self._unclaimed) >= UNCLAIMED_MAX:
-                self._unclaimed.clear()
-            self._unclaimed.add(digest)
         return first if remembered_until > now and first >= floor else 0
 
     def claim(self, digest: bytes, sequence: int, until: int, now: int, floor: int) -> int:
         """Returns the sequence of the message that has this id. If there is none, gives the id to
         the message `sequence`, and returns 0. Sequences below `floor` do not count."""
         first, remembered_until = self._known(digest)
+        self._unclaimed.pop(digest, None)
         if first and remembered_until > now and first >= floor:
             return first
         if remembered_until and digest not in self._new:
             self._replaced.append(remembered_until)
         self._new[digest] = (sequence, until)
-        self._unclaimed.discard(digest)
         return 0
 
     def _known(self, digest: bytes) -> tuple[int, int]:
@@ -92,7 +105,11 @@ class DedupIds:
         known = self._new.get(digest)
         if known is not None:
             return known
-        value = None if digest in self._unclaimed else self._view.get(rows.DEDUP + digest)
+        if digest not in self._unclaimed:
+            if len(self._unclaimed) >= UNCLAIMED_MAX:
+                self._unclaimed.clear()
+            self._unclaimed[digest] = self._view.get(rows.DEDUP + digest)
+        value = self._unclaimed[digest]
         return (0, 0) if value is None else rows.decode_dedup(value)
 
     def save(self, checkpoint: Checkpoint) -> None:

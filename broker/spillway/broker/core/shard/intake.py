@@ -87,6 +87,7 @@ class RecordWriter:
         # Each run of stored records is counted in one step. The current one begins here.
         run_start = repeated
         if options:
+            self._dedup_ids.read_ahead(options.values())
             for i in range(repeated, len(names)):
                 is_stored = self._enqueue_one(
                     names[i], bodies[i], base + i, options.get(i, _NO_OPTION), None, effects
@@ -129,6 +130,7 @@ class RecordWriter:
         repeated = self._count_repeated(batch, base)
         effects.enqueued.append(repeated)
         run_start = repeated
+        self._dedup_ids.read_ahead(options.values())
         for i, plan_index in enumerate(plan_indexes):
             copy_plan = None if plan_index < 0 else copy_plans[plan_index]
             # The record is stored unless the batch is refused (-1), or it is among the repeated

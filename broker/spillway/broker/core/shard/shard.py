@@ -10,6 +10,7 @@ are in memory. After a crash, applying the log again restores those changes.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 from spillway.broker.core import drops, rows
@@ -23,6 +24,7 @@ from spillway.broker.core.entry import (
     Entry,
     HeadsEntry,
     Notes,
+    Option,
     PlacementNote,
     PutSettings,
 )
@@ -312,6 +314,10 @@ class Shard:
     def base(self, index: int) -> int:
         """Returns the first sequence of an entry that is not applied yet."""
         return (index + self.ahead) << SEQUENCE_SHIFT
+
+    def read_dedup_ids(self, options: Iterable[Option]) -> None:
+        """Makes `first_with` quick for the dedup ids of a batch."""
+        self._dedup_ids.read_ahead(options)
 
     def first_with(self, destination: DestinationName, digest: bytes, now: int) -> int:
         """Returns the sequence of the destination's message that has a dedup id, or 0."""

@@ -74,6 +74,8 @@ def predict(state: Shard, batches: list[RecordBatch]) -> dict[QueueName, Arrival
             if batch.copies is None
             else _copies_are_new(state, batch, batch.copies, chains)
         )
+        if is_new and batch.options:
+            state.read_dedup_ids(batch.options.values())
         for i, name in enumerate(batch.names):
             copy_plan = batch.copy_plans[i] if batch.copy_plans else None
             certain = is_new and (
