@@ -807,10 +807,6 @@ def decoders() -> list[Decoder]:
             plain(_filter_text),
             (FilterError,),
             tuple(text.encode() for text in FILTERS),
-            (
-                "spillway.contract.filters",
-                "spillway.contract.filter_syntax",
-                "spillway.contract.respelling",
-            ),
+            ("spillway.contract.filters", "spillway.contract.filter_syntax"),
         ),
     ]

@@ -1,8 +1,8 @@
 """Checks the text of a filter before it is compiled, and estimates what it costs to evaluate. Pure.
 
 A filter is a CEL expression that runs on the broker's only thread, and cannot be interrupted. Basic
-filters use only the small subset of CEL that `BasicChecker` allows. The checks here work on tokens,
-which is much faster than walking a syntax tree, and needs no engine:
+filters use only the small subset of CEL that `BasicChecker` allows. Their engine offers no syntax
+tree, so the checks here work on tokens:
 
 - `Tokens` splits the text, and refuses one that is too long or nests too deep.
 - `BasicChecker` also allows only known variables and functions, bounds the loops (CEL's macros) and
@@ -367,18 +367,18 @@ class BasicChecker(Tokens):
         if after == "." and self._is(i + 2, "name") and not self._called(i + 2):
             return self._text(i + 2)
         if after == "[" and self._is(i + 2, "string") and self.partner[i + 1] == i + 3:
-            return literal_text(self._text(i + 2))
+            return _literal_text(self._text(i + 2))
         if (
             self._text(i - 1) == "in"
             and self._is(i - 2, "string")
             and self._text(i - 3) in ("", "(", "&&", "||", "?", ":")
             and after != "["
         ):
-            return literal_text(self._text(i - 2))
+            return _literal_text(self._text(i - 2))
         return None
 
 
-def literal_text(literal: str) -> str | None:
+def _literal_text(literal: str) -> str | None:
     """Returns what a string literal stands for, None if it has escapes."""
     match = _LITERAL.fullmatch(literal)
     if (
@@ -392,13 +392,12 @@ def literal_text(literal: str) -> str | None:
 
 # Matches one element of a regular expression. "wide" and "narrow" are classes with very many and
 # with fewer Unicode characters.
-PATTERN_ATOM = re.compile(
+_ATOM = re.compile(
     r"""
     (?P<wide>\\(?:[wW]|[pP](?:\{[^}]*\}|[A-Za-z])))
   | (?P<narrow>\\(?:[dDsSB]|b(?:\{[a-z-]+\})?))
   | \\(?:[xuU](?:\{[0-9A-Fa-f]*\}|[0-9A-Fa-f]{2,8})|[\s\S])
   | (?P<group>\((?:\?(?:P?<[A-Za-z_][A-Za-z0-9_.]*>|(?P<flags>[a-zA-Z-]*)(?P<end>[:)])))?)
-  | \[:\^?[a-z]+:\]
   | (?P<set>\[\^?\]?)
   | (?P<close>[)\]])
   | \{\ *(?P<least>[0-9]{0,9})\ *(?P<range>,\ *(?P<most>[0-9]{0,9})\ *)?\}
@@ -411,14 +410,10 @@ PATTERN_ATOM = re.compile(
 )
 
 
-def closes_set(atom: re.Match[str]) -> bool:
-    """Returns whether an element of a regular expression ends the set that it is in. There, an
-    opening bracket is an ordinary character."""
-    return atom.group() in ("]", "[]", "[^]")
-
-
-def pattern_text(literal: str) -> str:
-    """Returns the regular expression in a string literal. Raises FilterError."""
+def _regex_cost(literal: str) -> int:
+    """Returns about how large a regular expression becomes when it is compiled. Characters count 1,
+    sets 10, classes up to 300, as Unicode has many characters in them, and repetitions as often as
+    they repeat. Raises FilterError for what it does not understand."""
     match = _LITERAL.fullmatch(literal)
     if match is None or match["prefix"].lower() not in ("", "r"):
         raise FilterError(f"{literal[:64]} is not a regular expression")
@@ -429,31 +424,23 @@ def pattern_text(literal: str) -> str:
                 f"a regular expression with escapes is written as r'…': {literal[:64]}"
             )
         pattern = re.sub(r"\\([\s\S])", r"\1", pattern)
-    return pattern
 
-
-def _regex_cost(literal: str) -> int:
-    """Returns about how large a regular expression becomes when it is compiled. Characters count 1,
-    sets 10, classes up to 300, as Unicode has many characters in them, and repetitions as often as
-    they repeat. Raises FilterError for what it does not understand."""
     costs = [0]  # of the whole, and of the groups and sets that are open
-    sets = 0  # 1 within a set, as sets do not nest
+    sets = 0  # how many of those are sets
     last = 0  # cost of the last atom, which a repetition repeats
     factor = 1  # ignoring case doubles the size
-    for atom in PATTERN_ATOM.finditer(pattern_text(literal)):
+    for atom in _ATOM.finditer(pattern):
         # For a group or a counted repetition, the last group that matched may be one of its parts.
         kind = (
             atom.lastgroup
             if atom.lastgroup not in ("flags", "end", "range", "most")
             else ("group" if atom["group"] else "least")
         )
-        if atom.group() == r"\Q":
-            raise FilterError(r"\Q is not supported in regular expressions; escape each character")
-        if not sets and (kind == "set" or (kind == "group" and atom["end"] != ")")):
+        if kind == "set" or (kind == "group" and not sets and atom["end"] != ")"):
             costs.append(10 if kind == "set" else 1)
             sets += kind == "set"
             last = 1
-        elif len(costs) > 1 and (closes_set(atom) if sets else atom.group() == ")"):
+        elif kind == "close" and len(costs) > 1 and (atom.group() == "]") == bool(sets):
             last = costs.pop()
             costs[-1] += last
             sets -= sets > 0

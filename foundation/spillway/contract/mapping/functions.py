@@ -59,6 +59,5 @@ BODIES: dict[str, Callable[..., Any]] = {
     "merge": lambda first, second: JSON.taken(first | second),
     "omit": _omit,
     "millis": _millis,
-    "_contains": lambda text, part: part in text,
     "_masked": lambda: JSON.masked,
 }

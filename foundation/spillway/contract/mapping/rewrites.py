@@ -24,7 +24,6 @@ from spillway.contract.mapping.syntax import Node, children, members, tree_of, w
 # CEL cannot raise an error directly. So where an optional value must not stand, a template looks up
 # this key in an empty map, and `Expression` recognizes the resulting error.
 NOT_PLAIN: Final = "@optional"
-SHORT_CHARACTERS_MAX: Final = 32  # The processor compares about this many in one step.
 
 # Parts of the templates: whether X and Y are a double and an integer, and the optional field B of
 # X.
@@ -118,18 +117,6 @@ def rewrite(root: Node, *, clear_after_loops: bool) -> None:
     # Ids must be unique again, because the engine finds functions such as `json.encode` by them.
     for number, node in enumerate(walk(root), 1):
         node.id = number
-
-
-def search_in_linear_time(root: Node) -> None:
-    """Makes a tree use Python's search for `contains`, in place. The engine's own may take as long
-    as the product of both lengths, so it is kept only for a short literal."""
-    for node in reversed(list(walk(root))):
-        call = node.call
-        is_search = call.function == "contains" and len(call.args) == 1 and call.HasField("target")
-        if is_search and not 0 < len(call.args[0].constant.text) <= SHORT_CHARACTERS_MAX:
-            call.args.insert(0, call.target)
-            call.ClearField("target")
-            call.function = "_contains"
 
 
 def _plain_parts(node: Node) -> list[Node]:
