@@ -153,6 +153,11 @@ def test_a_condition_in_doubt_is_not_translated(condition):
         filter_of(condition)
 
 
+def test_spaces_after_a_condition_cost_linear_time():
+    """In quadratic time, this would take hours."""
+    assert filter_of('type = "track"' + " " * 1_000_000) == filter_of('type = "track"')
+
+
 @pytest.mark.parametrize(
     ("changes", "wanted", "lacks"),
     [

@@ -10,11 +10,12 @@ from __future__ import annotations
 import json
 import re
 from collections import deque
+from itertools import islice
 
 ALWAYS = "true"
 # Longer conditions give filters that nodes refuse. This also bounds the parser's recursion.
 TOKENS_MAX = 400
-_TOKEN = re.compile(r"""\s*("(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|!=|[\w.-]+|\S)""", re.DOTALL)
+_TOKEN = re.compile(r"""("(?:[^"\\]|\\.)*"|'(?:[^'\\]|\\.)*'|!=|[\w.-]+|\S)""", re.DOTALL)
 _HEADERS = ("type", "event")
 _JOINERS = {"and": " && ", "AND": " && ", "or": " || ", "OR": " || "}
 
@@ -25,7 +26,7 @@ class Untranslatable(ValueError):
 
 def filter_of(condition: str) -> str:
     """Returns an expression that can stand beside `!`, `&&` and `||`. Raises Untranslatable."""
-    tokens = deque(_TOKEN.findall(condition))
+    tokens = deque(found[0] for found in islice(_TOKEN.finditer(condition), TOKENS_MAX + 1))
     if len(tokens) > TOKENS_MAX:
         raise Untranslatable
     expression = _series(tokens)

@@ -300,18 +300,24 @@ class SvixImport:
         """Returns the moves whose settings nodes accept, and notes what they would change."""
         accepted = []
         for mask, chunk in _chunks(moves):
-            while chunk:
-                result = await self._dry_run(self._destination, [m.settings for m in chunk], mask)
-                if isinstance(result, _Refusal):
-                    self._report_refusal(chunk.pop(result.place), result)
-                    continue
-                for move, change in zip(chunk, result, strict=True):
-                    move.created = change.created
-                    move.changed_fields = [line.partition(": ")[0] for line in change.differences]
-                    self._note_warnings(move, change.warnings)
-                accepted += chunk
-                break
+            accepted += await self._checked_chunk(chunk, mask)
         return accepted
+
+    async def _checked_chunk(self, chunk: list[_Move], mask: Sequence[str]) -> list[_Move]:
+        if not chunk:
+            return []
+        result = await self._dry_run(self._destination, [m.settings for m in chunk], mask)
+        if isinstance(result, _Refusal):
+            self._report_refusal(chunk.pop(result.place), result)
+            # A node names only one refusal. Sending all the rest again would take quadratic time.
+            half = len(chunk) // 2
+            first = await self._checked_chunk(chunk[:half], mask)
+            return first + await self._checked_chunk(chunk[half:], mask)
+        for move, change in zip(chunk, result, strict=True):
+            move.created = change.created
+            move.changed_fields = [line.partition(": ")[0] for line in change.differences]
+            self._note_warnings(move, change.warnings)
+        return chunk
 
     async def _checked_subscriptions(self, moves: list[_Move]) -> list[_Move]:
         """Returns the moves whose filters nodes accept.
