@@ -66,6 +66,9 @@ def test_an_operator_adds_a_thousand_sources_and_a_repetition_changes_nothing(hu
 
     more = [f"more-{number}" for number in range(1000)]
     assert "at most 2000" in ask(hub, hub.token, "AddSources", customer="large", names=more)
+    # These take two requests, of which the first would fit.
+    said = hub.run("source", "add", "large", names[0], *more, code=None)
+    assert "would give the customer 2001 sources" in said
     for customer, name in ("large", "Dev"), ("large", "a#2"), ("large~dev", "a"), ("l*", "a"):
         assert add(hub, hub.token, customer, name).startswith("INVALID_ARGUMENT")
     assert len(tenants_of(hub, "large")) == 1002

@@ -6,14 +6,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IgnoreIfUnsupported
 from spillway.client.admin.convert import from_pb
-from spillway.client.errors import InvalidArgument, texts
+from spillway.client.errors import InvalidArgument, PermissionDenied, texts
 from spillway.client.model import CustomerSource
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
-from spillway.contract.sources import check_source
+from spillway.contract.sources import SOURCES_MAX, check_source
 from spillway.v1 import customer_sources_pb2 as pb
 
 CHANGE_TIMEOUT_SECONDS = 60.0  # a removal waits until every process knows of it
@@ -48,12 +49,30 @@ class CustomerSourceCalls(Calls):
                 check_source(customer, name)
             except ValueError as error:
                 raise InvalidArgument("names", f"{name[:80]!r} {error}") from None
+        if len(listed) > TENANTS_PER_REQUEST_MAX:
+            await self._check_room_for_sources(customer, listed, timeout)
         added: list[str] = []
         for first in range(0, len(listed), TENANTS_PER_REQUEST_MAX):
             part = listed[first : first + TENANTS_PER_REQUEST_MAX]
             request = pb.AddSourcesRequest(customer=customer, names=part, inherit=inherit)
             added += (await self._call(request, timeout, attempt_seconds_max=timeout / 2)).added
         return added
+
+    async def _check_room_for_sources(
+        self, customer: str, names: Sequence[str], timeout: float
+    ) -> None:
+        """Raises InvalidArgument for too many names. A node sees only those of one request, so it
+        would refuse the last request after it has stored the others."""
+        total = set(names)
+        with suppress(PermissionDenied):  # a token may add sources that it cannot list
+            existing = await self.list_sources(customer, removed=True, timeout=timeout)
+            total.update(source.name for source in existing if source.name)
+        if len(total) > SOURCES_MAX:
+            raise InvalidArgument(
+                "names",
+                f"would give the customer {len(total)} sources, including removed ones; at most "
+                f"{SOURCES_MAX} are allowed",
+            )
 
     async def list_sources(
         self, customer: str, *, removed: bool = False, timeout: float = TIMEOUT_SECONDS
