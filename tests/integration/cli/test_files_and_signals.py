@@ -193,6 +193,12 @@ def test_the_command_line_sends_what_the_node_takes(run: Run) -> None:
     assert '"messages": 0' in run("destination", "stats", "large", "-o", "json")[1]
 
 
+def test_the_rest_of_a_table_needs_its_header(run: Run) -> None:
+    """After `tail`, the first remaining row would be taken for the header."""
+    code, _, err = run("produce", "table", "--csv", stdin=f"a\nx\n{'y' * (LARGEST + 1)}\n")
+    assert code == 1 and "on line 2" in err and "keep the header" in err and "tail" not in err
+
+
 def test_a_generated_client_lists_the_largest_dead_letters(nodes: list[str]) -> None:
     """No page is larger than the 4 MiB that gRPC takes by default."""
     with sync.Client(nodes[0], payload_bytes_max=LARGEST) as client, client.producer() as producer:

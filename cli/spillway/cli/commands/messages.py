@@ -243,7 +243,7 @@ async def produce(
         with bar:
             async with client.producer() as producer:
                 try:
-                    await send(producer, batches, stored)
+                    await send(producer, batches, stored, has_header=table)
                 except SendingStopped as ended:
                     # `send` has already waited for what was under way.
                     await producer.close(flush=False)

@@ -82,9 +82,11 @@ async def send(
     producer: Producer,
     batches: Iterator[list[NumberedRecord]],
     stored: Callable[[int, list[Receipt]], None],
+    *,
+    has_header: bool = False,
 ) -> int:
     """Sends all batches and returns the number of messages. After each batch, calls `stored` with
-    the number of bytes read and the receipts.
+    the number of bytes read and the receipts. `has_header` is for CSV, whose rest needs the header.
 
     Raises Interrupted after Ctrl-C or SIGTERM. After an error, raises SendingStopped if some
     messages are stored, and otherwise the error itself."""
@@ -105,7 +107,9 @@ async def send(
                 return sent
             if isinstance(batch, Exception):
                 if isinstance(batch, SpillwayError) and sent:
-                    raise SendingStopped(_how_to_resume(batch, sent, last_stored_line)) from batch
+                    raise SendingStopped(
+                        _how_to_resume(batch, sent, last_stored_line, has_header)
+                    ) from batch
                 raise batch
 
             sending = asyncio.ensure_future(_send(producer, batch))
@@ -126,7 +130,9 @@ async def send(
             if error is not None:
                 if not sent:
                     raise error
-                raise SendingStopped(_how_to_resume(error, sent, last_stored_line)) from error
+                raise SendingStopped(
+                    _how_to_resume(error, sent, last_stored_line, has_header)
+                ) from error
             last_stored_line = batch[-1].line
 
 
@@ -155,11 +161,16 @@ async def _send(
         return [], error
 
 
-def _how_to_resume(why: SpillwayError, sent: int, last_stored_line: int) -> str:
+def _how_to_resume(why: SpillwayError, sent: int, last_stored_line: int, has_header: bool) -> str:
     """Says how to send the rest. `last_stored_line` is 0 if the input's lines are not known."""
     text = f"{why}. {plural(sent, 'message')} {'is' if sent == 1 else 'are'} stored"
     if not last_stored_line:
         return text
+    if has_header:
+        return (
+            f"{text}: the rows up to and including the one on line {last_stored_line}. Fix this, "
+            "remove those rows but keep the header, then send the file again"
+        )
     return (
         f"{text}: lines 1 to {last_stored_line}. Fix this, then send the rest: "
         f"tail -n +{last_stored_line + 1} FILE"
