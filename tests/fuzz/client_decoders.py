@@ -4,7 +4,6 @@ files, and answers of receivers."""
 from __future__ import annotations
 
 import asyncio
-import gzip
 import hashlib
 import io
 import re
@@ -713,7 +712,6 @@ def decoders() -> list[Decoder]:
                 b'[{"payload": [1]}, {"payload": ""}]',
                 b'{\n"key": "a", "payload": 1}\n{"payload":\n"b"}',
                 '{"payload": "\u00e9"}'.encode("utf-16"),
-                gzip.compress(b'{"payload": "p"}', mtime=0),
             ),
             (
                 client + "commands.messages",

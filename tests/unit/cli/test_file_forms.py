@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import csv
-import gzip
 import io
 import json
 import re
@@ -118,10 +117,6 @@ SAVED: dict[str, list[Callable[[str], bytes]]] = {
         lambda text: text.replace("\r\n", "\n").replace("\n", "\r\n").encode()
     ],
     "with empty lines": [lambda text: f"\n\n{text}\n\n\n".encode()],
-    "compressed by gzip": [
-        lambda text: gzip.compress(text.encode()),
-        lambda text: gzip.compress(text.encode("utf-16")),
-    ],
 }
 
 
@@ -149,7 +144,7 @@ def test_files_of_messages(kind: str, saved: str, tmp_path: Path) -> None:
             assert list(records(file, form, fields)) == wanted
 
 
-@pytest.mark.parametrize("saved", [name for name in SAVED if "gzip" not in name])
+@pytest.mark.parametrize("saved", SAVED)
 def test_files_of_operators(saved: str, tmp_path: Path) -> None:
     """Policies, settings, tokens and contexts may be saved in the same ways."""
     file = tmp_path / "file"
@@ -182,6 +177,9 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("a,,b\n1,2,3", Form.TABLE, "line 1: column 2"),
         ('a,b\n1,"2\n3', Form.TABLE, "line 2: an opening quote"),
         ("a,b\r1,2", Form.TABLE, "line 1: .* CR line endings"),
+        ("a\rb\r", Form.LINES, "line 1: .* CR line endings"),
+        ("Report\na;b\n1;2", Form.TABLE, "line 2: .* only one name"),
+        ("a,b\n1,2\na,b\n3,4", Form.TABLE, "line 3: .* repeats the header"),
         ('{"id": "Zo\xeb"}', Form.EVENTS, "line 1: .* not UTF-8"),
         ('{"id": 1}\n{"i": 1}', Form.EVENTS, "line 2: .* no field 'id'"),
         ('{"id": {}}', Form.EVENTS, "line 1: .* not a string"),
@@ -193,6 +191,32 @@ def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) ->
     file.write_bytes(content.encode("cp1252"))
     with pytest.raises(InvalidArgument, match=says, check=golden):
         list(records(file, form, {"id": "id"} if form is Form.EVENTS else {}))
+
+
+@pytest.mark.parametrize(
+    ("content", "wanted"),
+    [
+        ('"a, b";c\n1,5;2', {"a, b": "1,5", "c": "2"}),
+        ('a\t"b;c"\n1\t2', {"a": "1", "b;c": "2"}),
+        ("a's;'b'\n'1;2'", {"a's": "'1", "'b'": "2'"}),
+        ('a;"b\nc"\n1;2', {"a": "1", "b\nc": "2"}),
+        ("user id\nauth0|1", {"user id": "auth0|1"}),
+        ('id\n"a;b"', {"id": "a;b"}),
+    ],
+)
+def test_only_the_header_decides_the_delimiter(
+    content: str, wanted: dict[str, str], tmp_path: Path
+) -> None:
+    """Neither quoted names nor the values have a say."""
+    (file := tmp_path / "file").write_text(content)
+    assert [json.loads(one.payload) for one in records(file, Form.TABLE, {})] == [wanted]
+
+
+def test_toml_with_cr_line_endings_is_refused_for_them(tmp_path: Path) -> None:
+    """The parser's own error would point at a line that looks right."""
+    (file := tmp_path / "file").write_bytes(b'[[destination]]\rname = "a"\r')
+    with pytest.raises(InvalidArgument, match="CR line endings"):
+        load_destinations(file)
 
 
 def test_what_spreadsheets_leave_behind(tmp_path: Path) -> None:

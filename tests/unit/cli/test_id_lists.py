@@ -30,7 +30,6 @@ def read(tmp_path):
         b"ada,,\nbob;\n,,\n",
         b"ada\n\xef\xbb\xbfbob\n",
         "ada\r\nbob".encode("utf-16"),
-        gzip.compress(b"ada\nbob\n", mtime=0),
         b'[\n "ada",\n "bob"\n]\n',
     ],
 )
@@ -74,11 +73,13 @@ def test_a_column_is_chosen_by_its_name(read):
         (b"ada\t7\n", "--column"),
         (b'"ada\n', "expected one id"),
         (b"\xe5\n", "not UTF-8"),
-        ("ada".encode("utf-16-le"), "control character"),
+        ("ada".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
+        (b"a\x1bda", "control character"),
+        (b"ada;bob\n", "--column"),
         (b'{"id": "ada"}\n', "array of ids"),
         (b'["ada", null]', "array of ids"),
         (b'["ada", "b', "array of ids"),
-        (gzip.compress(b"ada\nbob\n", mtime=0)[:-6], "ends too early"),
+        (gzip.compress(b"ada\nbob\n", mtime=0), "unpack it"),
     ],
 )
 def test_what_is_unclear_is_refused(read, content, why):

@@ -91,10 +91,10 @@ def test_json_policies(tmp_path: Path, content: str, says: str) -> None:
 
 
 def test_numbers_of_events_stay_as_they_are(command_line: object, tmp_path: Path) -> None:
-    """Numbers in payloads stay as they were written, however long they are."""
+    """Numbers in payloads stay as they were written, also those that no float can hold."""
     from spillway.cli.input.files import Utf8Reader, values
 
-    line = json.dumps({"n": 1})[:-2] + LONG + "}"
+    line = json.dumps({"n": 1})[:-2] + LONG + ".5}"
     (tmp_path / "f").write_bytes(line.encode())
     with (tmp_path / "f").open("rb") as file:
         (((_, value),),) = list(values(Utf8Reader(file)))

@@ -1,155 +1,164 @@
 """Reads CSV as spreadsheets save it, and yields each row as a JSON object whose keys are the
 header's.
 
-The delimiter is detected from the header. Lines are joined here while a quoted value is open, and
-`csv` only splits complete rows. So rows from a pipe are passed on as soon as they arrive.
+`csv` finds the delimiter and splits the rows. It accepts almost anything, so this module refuses
+what could be meant in another way.
 """
 
 from __future__ import annotations
 
 import csv
-import json
 import re
+from collections import deque
 from collections.abc import Iterator
-from functools import cache
+from itertools import chain
 
-from spillway.cli.input.files import Utf8Reader, Value, decoded
+from spillway.cli.input.files import Utf8Reader, Value
 from spillway.client.errors import InvalidArgument
+from spillway.contract import exact_json
+from spillway.contract.files.text import CR_LINE_ENDINGS
 
 DELIMITERS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "bar"}
-CELL_BYTES_MAX = 16 << 20
+CELL_CHARACTERS_MAX = 16 << 20
+_SNIFFED_CHARACTERS_MAX = 256  # the sniffer's time grows much faster than its input
 _ANY_DELIMITER = "".join(DELIMITERS)
-_CLOSING = re.compile(r'[^"]*(?:""[^"]*)*"(?!")')  # the rest of a value in quotes
+_DECLARED = re.compile(r"sep=(.)\n")  # the first line in which Excel is told the delimiter
+# Maps words in the errors of `csv` to their causes.
+_CAUSES = {
+    "end of data": "an opening quote is never closed",
+    "field limit": f"a value is longer than {CELL_CHARACTERS_MAX >> 20} MiB, or an opening quote "
+    "is never closed",
+    "new-line": CR_LINE_ENDINGS,
+}
+
+
+class _Lines:
+    """Hands lines to `csv` one by one, and tells when more input had to be read or will have to."""
+
+    def __init__(self, text: Utf8Reader) -> None:
+        self._chunks = text.lines()
+        self._waiting: deque[tuple[int, bytes]] = deque()
+        self.number = 0  # of the latest line
+        self.latest = ""
+        self.has_run_out = False  # set at the last line that has arrived; the caller clears it
+
+    def __iter__(self) -> _Lines:
+        return self
+
+    def __next__(self) -> str:
+        if not self._waiting:
+            self._waiting.extend(next(self._chunks))
+        self.number, line = self._waiting.popleft()
+        self.latest = line.decode() + "\n"
+        self.has_run_out |= not self._waiting
+        return self.latest
 
 
 def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Value]]]:
     """Yields the rows as JSON objects of text, with the numbers of their first lines, as they
     arrive. Raises InvalidArgument, which names the bad line."""
-    csv.field_size_limit(CELL_BYTES_MAX)
-    table = _Table(delimiter)
-    for chunk in text.lines():
-        if found := [
-            row for number, line in chunk if (row := table.take(number, line)) is not None
-        ]:
-            yield found
-    table.end()
-
-
-class _Table:
-    """Assembles rows from lines. A value in quotes may go over several lines."""
-
-    def __init__(self, delimiter: str) -> None:
-        if len(delimiter) > 1 or delimiter in ('"', "\r", "\n"):
-            raise InvalidArgument(
-                "--delimiter",
-                f"{delimiter!r} is not a valid delimiter; give one character, such as $'\\t' for "
-                "a tab",
-            )
-        self._delimiter = delimiter
-        self._header: list[str] = []
-        self._begun: list[str] = []  # lines of a row whose quotes are still open
-        self._first = self._size = 0  # of that row: the number of its first line, and its bytes
-
-    def take(self, number: int, line: bytes) -> tuple[int, Value] | None:
-        """Returns the row that ends with this line, if there is one."""
-        text = decoded(number, line)
-        inside = bool(self._begun)
-        if not inside:
-            self._first, self._size = number, 0
-        self._begun.append(text)
-        self._size += len(line) + 1
-        if _ends_in_quotes(text, inside, self._delimiter or _ANY_DELIMITER):
-            if self._size > CELL_BYTES_MAX:
-                self.end()  # raises, because the quote is still open
-            return None
-        record, self._begun = "\n".join(self._begun), []
-        return self._row(self._first, record) if record.strip() else None
-
-    def end(self) -> None:
-        """Raises InvalidArgument if a row is not complete."""
-        if self._begun:
-            raise InvalidArgument(f"line {self._first}", "an opening quote is never closed")
-
-    def _row(self, number: int, record: str) -> tuple[int, Value] | None:
-        if not self._delimiter and record.startswith("sep=") and len(record) == 5:
-            self._delimiter = record[4]  # how Excel names the delimiter
-            return None
-        delimiter, header = self._delimiter or _delimiter(number, record), self._header
-        cells = _cells(number, record, delimiter)
-        if not any(cells):  # spreadsheets save emptied rows and columns
-            return None
-        if not header:
-            self._delimiter, self._header = delimiter, _header(number, cells)
-            return None
-        if any(cells[len(header) :]) or len(cells) < len(header):
-            raise InvalidArgument(
-                f"line {number}",
-                f"the row has {len(cells)} values, but the header has {len(header)} names; values "
-                f"that contain a {DELIMITERS.get(delimiter, repr(delimiter))} need quotes, and "
-                "the header must be the first line",
-            )
-        row = dict(zip(header, cells, strict=False))
-        return number, Value(
-            row, json.dumps(row, ensure_ascii=False, separators=(",", ":")).encode()
+    if len(delimiter) > 1 or delimiter in ('"', "\r", "\n"):
+        raise InvalidArgument(
+            "--delimiter",
+            f"{delimiter!r} is not a valid delimiter; give one character, such as $'\\t' for a tab",
         )
+    lines = _Lines(text)
+    filled = (line for line in lines if line.strip(f'{_ANY_DELIMITER}{delimiter}" \n'))
+    first = next(filled, "")
+    if declared := _DECLARED.fullmatch(first):
+        delimiter, first = delimiter or declared[1], next(filled, "")
+    if not first:
+        return
+    is_guessed = not delimiter
+    delimiter = delimiter or _sniffed(first)
 
-
-def _ends_in_quotes(line: str, inside: bool, delimiters: str) -> bool:
-    """Returns whether a line ends within a quoted value. Only a quote at the start of a value opens
-    one: 24" is plain text."""
-    if '"' not in line:
-        return inside
-    place = 0
-    while True:
-        if not inside:
-            if (opened := _opening(delimiters).search(line, place)) is None:
-                return False
-            place = opened.end()
-        if (closed := _CLOSING.match(line, place)) is None:
-            return True
-        place, inside = closed.end(), False
-
-
-@cache
-def _opening(delimiters: str) -> re.Pattern[str]:
-    return re.compile(f'(?:^|[{re.escape(delimiters)}]) *+"')
-
-
-def _cells(number: int, record: str, delimiter: str) -> list[str]:
-    try:
-        (cells,) = csv.reader([record], delimiter=delimiter, strict=True, skipinitialspace=True)
-    except csv.Error as error:
-        why = (
-            "the file has CR line endings: save the file as CSV UTF-8"
-            if "\r" in record
-            else (f'invalid CSV ({error}); inside a quoted value, write a quote as ""')
-        )
-        raise InvalidArgument(f"line {number}", why) from None
-    return cells
-
-
-def _delimiter(number: int, header: str) -> str:
-    """Finds the character between the names of a header. A single name needs none."""
-    # A quoted name may contain any delimiter, so those names are removed first.
-    unquoted = re.sub(f"({_opening(_ANY_DELIMITER).pattern}){_CLOSING.pattern}", r"\1", header)
-    found = [candidate for candidate in DELIMITERS if candidate in unquoted]
-    if len(found) > 1:
-        kinds = " and ".join(f"{DELIMITERS[candidate]}s" for candidate in found)
+    records = _records(lines, delimiter)
+    number, cells = next(records)
+    if is_guessed and (other := _unquoted(_ANY_DELIMITER, cells, first)):
         raise InvalidArgument(
             f"line {number}",
-            f"the delimiter is ambiguous, because the header has {kinds}: choose one with "
-            "--delimiter",
+            f"the delimiter is ambiguous, because the header has {DELIMITERS[delimiter]}s and "
+            f"{DELIMITERS[other]}s: choose one with --delimiter",
         )
-    return found[0] if found else ","
+    # A header with one name shows no delimiter, and may be a title above the real header. A bar
+    # raises no doubt, because ids such as "auth0|123" contain it.
+    doubtful = ";\t" if is_guessed and len(cells) == 1 else ""
+    header = _header(number, cells)
+
+    found = []
+    for number, cells in records:
+        if doubtful and (other := _unquoted(doubtful, cells, lines.latest)):
+            raise InvalidArgument(
+                f"line {number}",
+                f"the row has a {DELIMITERS[other]}, but the header has only one name; values "
+                "that contain one need quotes, and the header must be the first line",
+            )
+        if any(cells) and lines.latest.strip():  # spreadsheets save emptied rows
+            found.append((number, _row(number, header, cells, delimiter)))
+        if found and lines.has_run_out:  # so that rows from a pipe do not wait for later ones
+            yield found
+            found = []
+        lines.has_run_out = False
+
+
+def _sniffed(header: str) -> str:
+    try:
+        return csv.Sniffer().sniff(header[:_SNIFFED_CHARACTERS_MAX], _ANY_DELIMITER).delimiter
+    except csv.Error:  # a single name needs no delimiter
+        return ","
+
+
+def _records(lines: _Lines, delimiter: str) -> Iterator[tuple[int, list[str]]]:
+    """Yields the cells of each row and the number of its first line, from the latest line on."""
+    csv.field_size_limit(CELL_CHARACTERS_MAX)
+    number = lines.number
+    try:
+        for cells in csv.reader(
+            chain([lines.latest], lines), delimiter=delimiter, strict=True, skipinitialspace=True
+        ):
+            yield number, cells
+            number = lines.number + 1
+    except csv.Error as error:
+        cause = next(
+            (cause for words, cause in _CAUSES.items() if words in str(error)),
+            f'invalid CSV ({error}); inside a quoted value, write a quote as "", or give the '
+            "right --delimiter",
+        )
+        raise InvalidArgument(f"line {number}", cause) from None
+
+
+def _unquoted(characters: str, cells: list[str], line: str) -> str:
+    """Returns one of the characters that a cell of the line has outside quotes, or ""."""
+    for cell in cells:
+        for character in characters:
+            if character in cell and cell in line and f'"{cell}"' not in line:
+                return character
+    return ""
 
 
 def _header(number: int, cells: list[str]) -> list[str]:
     names = [cell.strip() for cell in cells]
-    while names and not names[-1]:
+    while names and not names[-1]:  # spreadsheets save emptied columns
         names.pop()
+    seen = set()
     for place, name in enumerate(names, 1):
         if not name:
             raise InvalidArgument(f"line {number}", f"column {place} of the header has no name")
-        if names.index(name) < place - 1:
+        if name in seen:
             raise InvalidArgument(f"line {number}", f"the header has {name!r} twice")
+        seen.add(name)
     return names
+
+
+def _row(number: int, header: list[str], cells: list[str], delimiter: str) -> Value:
+    if any(cells[len(header) :]) or len(cells) < len(header):
+        raise InvalidArgument(
+            f"line {number}",
+            f"the row has {len(cells)} values, but the header has {len(header)} names; values "
+            f"that contain a {DELIMITERS.get(delimiter, repr(delimiter))} need quotes, and "
+            "the header must be the first line",
+        )
+    if len(header) > 1 and cells[: len(header)] == header:
+        raise InvalidArgument(f"line {number}", "the row repeats the header; remove it")
+    row = dict(zip(header, cells, strict=False))
+    return Value(row, exact_json.encode(row))

@@ -1,156 +1,113 @@
 """Reads users' input files as UTF-8 lines or as JSON values, while they arrive.
 
-`Utf8Reader` looks at the first bytes, and then decompresses gzip, decodes UTF-16, or drops a
-byte-order mark. `values` parses the text as one JSON value on each line, as an array, or as
-indented objects. Errors name the line.
+`values` parses the text as one JSON value on each line, as an array, or as indented objects. Errors
+name the line.
 """
 
 from __future__ import annotations
 
-import codecs
-import json
 import re
-import zlib
-from collections.abc import Callable, Iterator
+from codecs import BOM_UTF8
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from spillway.cli.input.json_numbers import DECODER
+import msgspec
 from spillway.client.errors import InvalidArgument
+from spillway.contract import exact_json
+from spillway.contract.files.text import CR_LINE_ENDINGS, NotText, texts_of
+from spillway.contract.odd_json import without_half_pairs
 
 if TYPE_CHECKING:
     from spillway.cli.input.resume import Source
 
-# Limits JSON that is not one value per line, because it must be read as a whole.
+# Limits what must be held in memory as a whole: a line, or a file that is not read line by line.
 DOCUMENT_BYTES_MAX = 256 << 20
-CHUNK_BYTES = 1 << 18  # gzip data may be a thousand times as large when decompressed
-_GZIP, _UTF8, _UTF16 = b"\x1f\x8b", codecs.BOM_UTF8, (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-_MARKS = (_GZIP, _UTF8, *_UTF16)
-_GZIP_WBITS = 16 + zlib.MAX_WBITS  # makes zlib expect a gzip header
-_SPACE = re.compile(r"\s*")
-_Decoder = Callable[[bytes, bool], bytes]  # takes some data, and whether the input ends with it
+CHUNK_BYTES = 1 << 18
+_split_values = msgspec.json.Decoder(msgspec.Raw).decode_lines  # any white space may separate them
+_split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
+_POSITION = re.compile(r" \(byte (\d+)\)$")  # in the errors of msgspec
+
+Lines = list[tuple[int, bytes]]  # with their numbers
 
 
 class Utf8Reader:
-    """Wraps a source so that it returns UTF-8 without a byte-order mark. Returns what has arrived,
-    without waiting for more."""
+    """Reads the text of a source as UTF-8 without a byte-order mark. Returns what has arrived,
+    without waiting for more. All methods raise InvalidArgument."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
-        self._decode = _DetectingDecoder()
         self.taken = 0  # bytes read from the source
 
-    def read(self, size: int, /) -> bytes:
-        """Returns the next bytes, or none at the end. Decoding can make them more than `size`.
-        Raises InvalidArgument if the data is damaged."""
-        while True:
-            data = self._source.read(size) or b""
-            self.taken += len(data)
-            if (decoded := self._decode(data, not data)) or not data:
-                return decoded
-
-    def lines(self) -> Iterator[list[tuple[int, bytes]]]:
-        """Yields lines with their numbers, as many at a time as have arrived."""
-        rest = b""
-        number = 0
-        while data := self.read(CHUNK_BYTES):
-            *whole, rest = (rest + data).split(b"\n")
-            if whole:
-                yield [(number + i, line.removesuffix(b"\r")) for i, line in enumerate(whole, 1)]
-                number += len(whole)
-        if rest:
-            yield [(number + 1, rest.removesuffix(b"\r"))]
-
-
-class _DetectingDecoder:
-    """Chooses a decoder by the first bytes, and passes all data to it."""
-
-    def __init__(self) -> None:
-        self._decode: _Decoder | None = None
-        self._head = b""  # kept while more bytes could complete one of the marks
-
-    def __call__(self, data: bytes, final: bool) -> bytes:
-        if self._decode is None:
-            self._head += data
-            if not final and any(
-                mark.startswith(self._head) and mark != self._head for mark in _MARKS
-            ):
-                return b""
-            self._decode, data = _decoder(self._head)
-        return self._decode(data, final)
-
-
-def _decoder(head: bytes) -> tuple[_Decoder, bytes]:
-    """Returns the decoder for the first bytes, and those that it has to decode."""
-    if head.startswith(_GZIP):
-        return _Gzip(), head
-    if head.startswith(_UTF8):
-        return _as_it_is, head[len(_UTF8) :]
-    if head.startswith(_UTF16):
-        decoder = codecs.getincrementaldecoder("utf-16")()
-
-        def decode(data: bytes, final: bool) -> bytes:
-            try:
-                return decoder.decode(data, final).encode()
-            except UnicodeError as error:
-                raise InvalidArgument(
-                    "input", f"the file looks like UTF-16, but cannot be decoded: {error}"
-                ) from None
-
-        return decode, head
-    return _as_it_is, head
-
-
-def _as_it_is(data: bytes, final: bool) -> bytes:
-    return data
-
-
-class _Gzip:
-    """Decompresses one or more gzip members. The text inside may have a byte-order mark, too."""
-
-    def __init__(self) -> None:
-        self._member = zlib.decompressobj(_GZIP_WBITS)
-        self._decode = _DetectingDecoder()
-
-    def __call__(self, data: bytes, final: bool) -> bytes:
-        out = b""
+    def pieces(self) -> Iterator[bytes]:
+        """Yields the text in pieces that may end anywhere in a line."""
         try:
-            while data:
-                out += self._member.decompress(data)
-                data = self._member.unused_data
-                if self._member.eof and data:
-                    self._member = zlib.decompressobj(_GZIP_WBITS)
-        except zlib.error as error:
-            raise InvalidArgument("input", f"the gzip data is damaged: {error}") from None
-        if final and not self._member.eof:
+            yield from map(str.encode, texts_of(iter(self._read, b"")))
+        except NotText as error:
+            raise InvalidArgument(f"line {error.line}", error.reason) from None
+
+    def whole(self, remedy: str) -> bytes:
+        """Returns all the text. `remedy` says what to do about a file that is too large."""
+        return _joined(self.pieces(), remedy)
+
+    def lines(self) -> Iterator[Lines]:
+        """Yields lines with their numbers, as many at a time as have arrived."""
+        begun = bytearray()
+        number = 1
+        for piece in self.pieces():
+            more, *others = piece.split(b"\n")
+            begun += more
+            if len(begun) > DOCUMENT_BYTES_MAX:
+                raise InvalidArgument(
+                    f"line {number}",
+                    f"the line has more than {DOCUMENT_BYTES_MAX >> 20} MiB; write one item per "
+                    "line",
+                )
+            if others:
+                ended = [bytes(begun), *others[:-1]]
+                begun = bytearray(others[-1])
+                yield [(place, _trimmed(line)) for place, line in enumerate(ended, number)]
+                number += len(ended)
+        last = _trimmed(bytes(begun))
+        begun.clear()
+        if number == 1 and b"\r" in last:
+            raise InvalidArgument("line 1", CR_LINE_ENDINGS)
+        if last:
+            yield [(number, last)]
+
+    def _read(self) -> bytes:
+        chunk = self._source.read(CHUNK_BYTES) or b""
+        self.taken += len(chunk)
+        return chunk
+
+
+def _trimmed(line: bytes) -> bytes:
+    # Files that were joined have a byte-order mark where each of them begins.
+    return line.removeprefix(BOM_UTF8).rstrip(b"\r")
+
+
+def _joined(pieces: Iterable[bytes], remedy: str) -> bytes:
+    text = bytearray()
+    for piece in pieces:
+        text += piece
+        if len(text) > DOCUMENT_BYTES_MAX:
             raise InvalidArgument(
-                "input", "the gzip data ends too early; part of the file is missing"
+                "input", f"the file has more than {DOCUMENT_BYTES_MAX >> 20} MiB; {remedy}"
             )
-        return self._decode(out, final)
-
-
-def decoded(number: int, line: bytes) -> str:
-    """Decodes a line. Raises InvalidArgument if it is not UTF-8, because any other encoding would
-    be a guess."""
-    try:
-        return line.decode()
-    except UnicodeDecodeError as error:
-        raise InvalidArgument(
-            f"line {number}",
-            f"{line[error.start : error.start + 1]!r} is not UTF-8: save the file as UTF-8",
-        ) from None
+    return bytes(text)
 
 
 class Value(NamedTuple):
     """A JSON value."""
 
-    parsed: Any  # see json_numbers
+    parsed: Any  # a number that a float would change is a msgspec.Raw
     raw: bytes  # as it was written
 
 
 def values(text: Utf8Reader) -> Iterator[list[tuple[int, Value]]]:
     """Yields JSON values with their line numbers, as they arrive.
 
-    Usually each line is one value. If the first line is an array, or not complete by itself, the
+    Usually each line is one value. If the first line is an array, or not one value by itself, the
     whole input is read as one document, and its values have line number 0. Raises InvalidArgument,
     which names the bad line.
     """
@@ -159,77 +116,64 @@ def values(text: Utf8Reader) -> Iterator[list[tuple[int, Value]]]:
     for chunk in lines:
         found = []
         for number, line in chunk:
-            if not line.strip():
+            if not (written := line.strip()):
                 continue
             first = first or number
-            written = decoded(number, line)
             try:
-                value = DECODER.decode(written)
+                if number != first or not written.startswith(b"["):
+                    found.append((number, Value(exact_json.decode(line), line)))
+                    continue
             except (ValueError, RecursionError) as error:
-                if number == first and line.lstrip()[:1] in (b"{", b"["):
-                    yield _document(chunk, lines)
-                    return
-                raise InvalidArgument(f"line {number}", f"it is not JSON ({error})") from None
-            if isinstance(value, list) and number == first:
-                yield _document(chunk, lines)
-                return
-            found.append((number, Value(value, line)))
+                if number != first or not written.startswith(b"{"):
+                    raise _not_json(number, line, error) from None
+            yield _document(chunk[0][0], chain([chunk], lines))
+            return
         if found:
             yield found
 
 
-def _document(
-    begun: list[tuple[int, bytes]], lines: Iterator[list[tuple[int, bytes]]]
-) -> list[tuple[int, Value]]:
-    """Reads the whole input as one document: an array, or values that go over several lines."""
-    # Empty lines stand in for those before the document, so that errors name the right line.
-    data = [""] * (begun[0][0] - 1) + [decoded(number, line) for number, line in begun]
-    size = sum(map(len, data))
-    for chunk in lines:
-        data += [decoded(number, line) for number, line in chunk]
-        size += sum(len(line) for _, line in chunk)
-        if size > DOCUMENT_BYTES_MAX:
-            raise InvalidArgument(
-                "line 1",
-                "the line is not a complete JSON value, and the file is too large to be read at "
-                "once: write one object per line",
-            )
-
-    text = "\n".join(data)
-    found: list[tuple[int, Value]] = []
-    place = _skip_space(text, 0)
+def _document(first: int, chunks: Iterable[Lines]) -> list[tuple[int, Value]]:
+    """Reads the input from line `first` on as one document: an array, or values that go over
+    several lines."""
+    text = _joined(
+        (part for chunk in chunks for _, line in chunk for part in (line, b"\n")),
+        "write one complete JSON object per line",
+    )
     try:
-        while place < len(text):
-            if text[place] == "[":
-                place = _skip_space(text, _items(text, _skip_space(text, place + 1), found))
-            else:
-                place = _skip_space(text, _value(text, place, found))
-    except json.JSONDecodeError as error:
-        raise InvalidArgument(f"line {error.lineno}", f"it is not JSON ({error})") from None
-    except RecursionError as error:
-        raise InvalidArgument("input", f"it is not JSON ({error})") from None
+        try:
+            items = _items(text)
+        except ValueError:  # msgspec refuses half an emoji, which real events have
+            items = _items(text := without_half_pairs(text))
+    except (ValueError, RecursionError) as error:
+        raise _not_json(first, text, error) from None
+
+    found = []
+    for place, raw in enumerate(map(bytes, items), 1):
+        try:
+            found.append((0, Value(exact_json.decode(raw), raw)))
+        except (ValueError, RecursionError) as error:
+            raise InvalidArgument(f"item {place}", f"it cannot be read ({error})") from None
     return found
 
 
-def _items(text: str, place: int, found: list[tuple[int, Value]]) -> int:
-    """Reads the items of an array from the first one on. Returns the place after the array."""
-    if text[place : place + 1] == "]":
-        return place + 1
-    while True:
-        place = _skip_space(text, _value(text, place, found))
-        if text[place : place + 1] == "]":
-            return place + 1
-        if text[place : place + 1] != ",":
-            raise json.JSONDecodeError("Expecting ',' delimiter", text, place)
-        place = _skip_space(text, place + 1)
+def _items(text: bytes) -> list[msgspec.Raw]:
+    """Returns the values of a document, with the items of an array in its place."""
+    return [
+        item
+        for value in _split_values(text)
+        for item in (_split_array(value) if memoryview(value)[0] == ord("[") else [value])
+    ]
 
 
-def _value(text: str, place: int, found: list[tuple[int, Value]]) -> int:
-    value, end = DECODER.raw_decode(text, place)
-    found.append((0, Value(value, text[place:end].encode())))
-    return end
-
-
-def _skip_space(text: str, place: int) -> int:
-    """Returns the next place that is not white space."""
-    return _SPACE.match(text, place).end()  # type: ignore[union-attr] # it also matches nothing
+def _not_json(first: int, text: bytes, error: Exception) -> InvalidArgument:
+    """Returns the error for a text that begins on line `first`."""
+    reason = str(error).removeprefix("JSON is malformed: ")
+    if (position := _POSITION.search(reason)) is None:
+        last = first + text.rstrip().count(b"\n")
+        return InvalidArgument(f"line {last}", f"it is not JSON ({reason})")
+    before = text[: int(position[1])]
+    line = first + before.count(b"\n")
+    column = len(before.rpartition(b"\n")[2].decode(errors="ignore")) + 1
+    return InvalidArgument(
+        f"line {line}", f"it is not JSON ({reason[: position.start()]} at column {column})"
+    )

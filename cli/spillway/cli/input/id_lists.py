@@ -7,6 +7,8 @@ refused.
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 import re
 import sys
@@ -15,12 +17,11 @@ from pathlib import Path
 
 from spillway.cli.frame.signals import interruptible
 from spillway.cli.input import csv_rows
-from spillway.cli.input.files import Utf8Reader, decoded
+from spillway.cli.input.files import Utf8Reader
 from spillway.client.errors import InvalidArgument
 
-# Matches a line with one id, perhaps in quotes and followed by empty cells. A bar is no delimiter
-# here, because ids such as "auth0|123" contain it.
-_LINE = re.compile(r'\s*+(?:"(?P<quoted>(?:[^"]|"")*+)"|(?P<plain>(?!")[^,;\t]*+))[\s,;]*+')
+# Unquoted, these may separate columns. A bar does not, because ids such as "auth0|123" contain it.
+_OTHER_DELIMITER = re.compile(r"[;\t]")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 _JSON = re.compile(r'\s*(?:\[|\{\s*")')
 
@@ -59,20 +60,12 @@ def _in_column(text: Utf8Reader, column: str) -> list[str]:
 
 
 def _listed(text: Utf8Reader) -> list[str]:
-    # Files that were joined have a byte-order mark in the middle, and old ones end their lines with
-    # CR alone.
-    lines = [
-        (number, part.removeprefix("\ufeff"))
-        for chunk in text.lines()
-        for number, line in chunk
-        for part in decoded(number, line).split("\r")
-    ]
-    whole = "\n".join(line for _, line in lines)
-    return (
-        _in_json(whole)
-        if _JSON.match(whole)
-        else [_in_line(number, line) for number, line in lines]
-    )
+    whole = text.whole("split it into several files").decode()
+    if _JSON.match(whole):
+        return _in_json(whole)
+    # Files that were joined have a byte-order mark where each of them begins.
+    lines = (line.removeprefix("\ufeff") for line in io.StringIO(whole, newline=None))
+    return [_in_line(number, line) for number, line in enumerate(lines, 1)]
 
 
 def _in_json(text: str) -> list[str]:
@@ -91,16 +84,19 @@ def _in_json(text: str) -> list[str]:
 
 
 def _in_line(number: int, line: str) -> str:
-    if (found := _LINE.fullmatch(line)) is None:
+    cell = line.strip().rstrip(",; \t")  # spreadsheets save emptied columns
+    is_quoted = cell.startswith('"')
+    try:
+        cells = next(csv.reader([cell], strict=True)) or [""]
+    except csv.Error:
+        cells = []
+    if len(cells) != 1 or (not is_quoted and _OTHER_DELIMITER.search(cell)):
         raise InvalidArgument(
             f"line {number}",
             "expected one id on the line; for CSV with a header, select the id column with "
             "--column. Put an id that contains a comma or a semicolon in double quotes",
         )
-    return _checked(
-        number,
-        found["plain"].strip() if found["quoted"] is None else found["quoted"].replace('""', '"'),
-    )
+    return _checked(number, cells[0] if is_quoted else cells[0].strip())
 
 
 def _checked(number: int, text: str) -> str:

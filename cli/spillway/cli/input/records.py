@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import enum
-import math
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -17,16 +16,17 @@ from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import typer
 from spillway.cli.input.csv_rows import rows
 from spillway.cli.input.files import Utf8Reader, Value, values
-from spillway.cli.input.json_numbers import ExactNumber, encoded
 from spillway.cli.input.resume import NumberedRecord, Source, batches
 from spillway.cli.options.shared import moment, seconds
 from spillway.cli.output.printing import remark
 from spillway.client.errors import InvalidArgument
 from spillway.client.lanes import record_type
 from spillway.client.model import BulkRecord, EventRecord, Record
+from spillway.contract import exact_json
 
 RECORD_FIELDS = {
     "payload",
@@ -197,7 +197,7 @@ def record(template: Record, warn: Callable[[], None], number: int, value: Value
         for name, parse in (("delay", seconds), ("ttl", seconds), ("deliver_at", moment)):
             if name in found:
                 given: Any = (
-                    float(found[name].text) if isinstance(found[name], ExactNumber) else found[name]
+                    float(found[name]) if isinstance(found[name], msgspec.Raw) else found[name]
                 )
                 changes[name] = parse(given)
         if "lane" in found:
@@ -258,7 +258,7 @@ def _in_own_form(given: dict[str, Any], destination: str) -> dict[str, Any]:
             f"valid names: {sorted(_MESSAGE_FIELDS)}"
         )
     parts = {
-        _MESSAGE_FIELDS[name]: encoded(value) if name == "json" else value
+        _MESSAGE_FIELDS[name]: exact_json.encode(value).decode() if name == "json" else value
         for name, value in message.items()
         if value is not None
     }
@@ -288,9 +288,8 @@ def _payload(found: Mapping[str, Any]) -> bytes:
 
 
 def _text(value: Any) -> str:
-    """Returns text unchanged, and anything else as JSON. Raises ValueError for numbers that JSON
-    lacks, such as NaN."""
-    return value if isinstance(value, str) else encoded(value)
+    """Returns text unchanged, and anything else as JSON."""
+    return value if isinstance(value, str) else exact_json.encode(value).decode()
 
 
 def event(
@@ -319,11 +318,7 @@ def _field(where: str, found: Any, path: str) -> str:
     is_plain_name = isinstance(found, dict) and path in found  # a name may itself contain dots
     for name in [path] if is_plain_name else path.split("."):
         found = found.get(name) if isinstance(found, dict) else None
-    if (
-        found is None
-        or isinstance(found, dict | list)
-        or (isinstance(found, float) and not math.isfinite(found))
-    ):
+    if found is None or isinstance(found, dict | list):
         raise InvalidArgument(
             where,
             f"the event has no field {path!r}"

@@ -16,16 +16,15 @@ from dataclasses import replace
 from typing import IO, Any, NamedTuple, cast
 
 from spillway.cli.input.csv_rows import rows
-from spillway.cli.input.files import CHUNK_BYTES, Utf8Reader, values
+from spillway.cli.input.files import Utf8Reader, values
 from spillway.client.errors import InvalidArgument
 from spillway.client.files.policy_file import Cell, parse_subscription, parse_tenant
 from spillway.client.files.policy_text import in_response, unique_pairs
 from spillway.client.model import Subscription, Tenant
-from spillway.contract.files.text import parse_json, parse_toml, text_of
+from spillway.contract.files.text import parse_json, parse_toml
 from spillway.contract.http.fields import PATHS
 from spillway.contract.policy import FIELDS, TABLE
 
-TOML_BYTES_MAX = 256 << 20  # it must be read as a whole
 # JSON begins with an object, or with an array that is empty or has objects. No TOML does.
 _JSON = re.compile(rb"\s*(\{|\[\s*[{\]])")
 # TOML begins with a comment, a table or `key =`, or it is empty. No CSV does, except for the first
@@ -133,7 +132,7 @@ def _paths(table: dict[str, Any], above: str = "") -> Iterator[str]:
 
 def _tables(file: IO[bytes], delimiter: str) -> Iterator[tuple[str, Any]]:
     file.seek(0)
-    head = Utf8Reader(file).read(CHUNK_BYTES)
+    head = next(Utf8Reader(file).pieces(), b"")
     file.seek(0)
     if _JSON.match(head):
         return _json_tables(Utf8Reader(file))
@@ -206,17 +205,9 @@ def _put(table: dict[str, Any], line: int, column: str, cell: Cell) -> None:
 
 
 def _toml_tables(text: Utf8Reader) -> Iterator[tuple[str, Any]]:
-    content = bytearray()
-    while more := text.read(CHUNK_BYTES):
-        content += more
-        if len(content) > TOML_BYTES_MAX:
-            raise InvalidArgument(
-                "content",
-                f"the file has more than {TOML_BYTES_MAX >> 20} MiB of TOML; use JSON lines "
-                "instead",
-            )
+    content = text.whole("use JSON lines instead of TOML")
     try:
-        found = parse_toml(text_of(bytes(content)))
+        found = parse_toml(content.decode())
     except ValueError as error:
         raise InvalidArgument("content", str(error)) from None
 

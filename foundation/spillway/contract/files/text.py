@@ -1,27 +1,21 @@
 """Decodes and parses the text, TOML and JSON files that people write, with helpful errors.
 
-`text_of` accepts UTF-8, UTF-16 and UTF-32, as editors and shells save them. The parsers wrap those
-of the standard library, and refuse input that would take very much memory or time.
+Text is UTF-8 or UTF-16, as editors and shells save them. The parsers wrap those of the standard
+library, and refuse input that would take very much memory or time.
 """
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 import tomllib
+from collections.abc import Iterable, Iterator
 from typing import Any
 
+import webencodings
 from spillway.contract.json_depth import check_depth
 
-# UTF-32 first, as its mark begins with UTF-16's.
-_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
+CR_LINE_ENDINGS = "the file has CR line endings; save it with LF or CRLF line endings"
 # Web pages and word processors put these in place of plain spaces and quotes.
 _LOOKALIKES = {
     "\u00a0": "a no-break space",
@@ -32,18 +26,41 @@ _LOOKALIKES = {
 }
 
 
+class NotText(ValueError):
+    """A file is not text in an encoding that can be read."""
+
+    def __init__(self, line: int, reason: str) -> None:
+        super().__init__(f"line {line}: {reason}")
+        self.line = line
+        self.reason = reason
+
+
 def text_of(content: bytes) -> str:
-    """Decodes text by its byte-order mark. Without one, it must be UTF-8, because anything else
-    would be a guess. Raises ValueError, which names the line."""
-    mark, encoding = next(
-        ((mark, name) for mark, name in _MARKS if content.startswith(mark)), (b"", "utf-8")
-    )
+    """Decodes a whole file, as `texts_of` does."""
+    return "".join(texts_of([content]))
+
+
+def texts_of(chunks: Iterable[bytes]) -> Iterator[str]:
+    """Decodes a file by its byte-order mark, while it arrives. Without a mark it must be UTF-8,
+    because anything else would be a guess. Raises NotText."""
+    line = 1
     try:
-        return content[len(mark) :].decode(encoding)
+        texts, _ = webencodings.iter_decode(chunks, webencodings.UTF8, errors="strict")
+        for text in texts:
+            # UTF-32, and UTF-16 without a mark, can decode without an error, but to other text.
+            if (place := text.find("\0")) >= 0:
+                raise NotText(
+                    line + text.count("\n", 0, place),
+                    "it has a NUL character, as in UTF-32, UTF-16 without a byte-order mark, or "
+                    "binary data; save the file as UTF-8 text",
+                )
+            yield text
+            line += text.count("\n")
     except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, len(mark) + error.start) + 1
-        raise ValueError(
-            f"line {line}: it is not {encoding.upper()}; save the file as UTF-8"
+        raise NotText(
+            line + error.object[: error.start].decode(error.encoding).count("\n"),
+            f"it is not {error.encoding.upper()} text; save the file as UTF-8, or unpack it if it "
+            "is compressed",
         ) from None
 
 
@@ -71,6 +88,8 @@ def parse_toml(text: str) -> dict[str, Any]:
             "the TOML cannot be read: arrays or tables are nested too deeply"
         ) from None
     except tomllib.TOMLDecodeError as error:
+        if "\r" in text and "\n" not in text:
+            raise ValueError(CR_LINE_ENDINGS) from None
         line = re.search(r"at line (\d+)", str(error))
         lookalike = (
             next((c for c in text.splitlines()[int(line[1]) - 1] if c in _LOOKALIKES), "")

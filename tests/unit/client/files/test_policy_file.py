@@ -382,7 +382,7 @@ def test_what_is_wrong_with_a_route_is_named(tmp_path: Path, text: str, where: s
     assert golden(error.value).startswith(f"{path}: {where}")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(
     "text",
     [

@@ -1,7 +1,7 @@
 """Reads the JSON that users have exported from another service.
 
-A file may hold one response, several responses one after another, an array, or JSON lines, in any
-encoding that `input.files` reads. Exports contain secrets, so errors name places and never values.
+A file may hold one response, several responses one after another, an array, or JSON lines.
+Exports contain secrets, so errors name places and never values.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from spillway.cli.frame.signals import interruptible
 from spillway.cli.input.files import Utf8Reader, values
 from spillway.client.errors import InvalidArgument
 
-SUFFIXES = (".json", ".jsonl", ".ndjson")  # of the files that are read in a folder, also with .gz
+SUFFIXES = (".json", ".jsonl", ".ndjson")  # of the files that are read in a folder
 T = TypeVar("T")
 
 
@@ -30,7 +30,7 @@ class Exported:
 
     path: Path
     where: str  # such as "apps.json: line 7: data[2]"
-    fields: dict[str, Any]  # a number may be a `json_numbers.ExactNumber`
+    fields: dict[str, Any]  # a number may be a msgspec.Raw, which keeps its digits
 
     def text(self, key: str) -> str:
         """Returns a string, or "" if it is missing."""
@@ -91,6 +91,7 @@ def _files(path: Path) -> list[Path]:
     found = sorted(
         file
         for file in path.rglob("*")
+        # A compressed file is refused when it is read. Skipping it would lose part of the export.
         if file.name.lower().removesuffix(".gz").endswith(SUFFIXES)
         # macOS leaves a binary file "._NAME" beside each file of an archive.
         and not any(part.startswith(".") for part in file.relative_to(path).parts)

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from spillway.cli.commands.importing.exports import Exported
-from spillway.cli.input.json_numbers import encoded
+from spillway.contract import exact_json
 from spillway.contract.plans.exports import plan_of
 from spillway.contract.plans.plan import DEAD_LETTER, OMIT, OTHER_CALL_TYPES, REPORT, TRACK
 from spillway.contract.plans.remarks import Remarks
@@ -127,11 +127,12 @@ def document_of(rules: Sequence[Exported], blocking: Blocking) -> tuple[str, lis
         "unplanned_events": blocking.unplanned_events,
         "actions": actions,
     }
-    return encoded(document), omissions
+    return exact_json.encode(document).decode(), omissions
 
 
 def _with_whole_version(rule: dict[str, Any]) -> dict[str, Any]:
     """The API declares the version as a fraction, so some of its libraries write 2.0."""
-    if whole := re.fullmatch(r"([0-9]{1,9})(\.0+)?", str(rule.get("version"))):
+    written = exact_json.encode(rule.get("version")).decode().strip('"')
+    if whole := re.fullmatch(r"([0-9]{1,9})(\.0+)?", written):
         return {**rule, "version": int(whole[1])}
     return rule

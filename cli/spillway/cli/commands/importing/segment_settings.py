@@ -12,11 +12,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 from spillway.cli.commands.importing.exports import Exported
 from spillway.cli.commands.importing.segment_vendors import TRANSLATIONS, URL, Region, Translation
-from spillway.cli.input.json_numbers import ExactNumber
 from spillway.client.endpoints import Endpoint
 from spillway.client.policy import Need
+from spillway.contract import exact_json
 
 _VALUES = "values."
 # Segment's API puts bullets in place of most of a secret. People who share exports use stars.
@@ -171,7 +172,9 @@ def _text(value: Any) -> str | None:
     if isinstance(value, list):
         items = [_text(item) for item in value]
         return None if None in items else ",".join(filter(None, items))
-    return str(value).strip() if isinstance(value, str | int | float | ExactNumber) else None
+    if isinstance(value, int | float | msgspec.Raw):
+        return exact_json.encode(value).decode()
+    return value.strip() if isinstance(value, str) else None
 
 
 def _note(losses: list[tuple[str, str]], names: Sequence[str], reason: str) -> None:
