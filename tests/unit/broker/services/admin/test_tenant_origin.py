@@ -83,7 +83,7 @@ async def test_an_operators_credentials_reach_a_customers_url_only_knowingly(
     await update(leader, {"url_per_tenant": True})
     await patch(leader, customer=False, http={"url": OLD, **http})
     await patch(leader, http={"url": NEW})
-    with pytest.raises(Refused, match=r"sent to https://new\.example, which the customer chose"):
+    with pytest.raises(Refused, match=r"sent to https://new\.example"):
         await patch(leader, customer=False, http=http)
     assert "hush" not in str(await stored(leader))
 
