@@ -22,7 +22,7 @@ from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
 from spillway.cluster.state_store import (
     FILE_BYTES,
     FIRST_LEVEL_BYTES,
-    LEVEL_FACTOR,
+    LEVEL_FACTORS,
     StateStore,
     block_cache,
     store_options,
@@ -30,7 +30,7 @@ from spillway.cluster.state_store import (
 
 SHARDS = range(1, 17)
 # What an id takes in a compressed file: its own row, and its place in a block.
-ROW_BYTES, IN_BLOCK_BYTES = 33, 18
+ROW_BYTES, IN_BLOCK_BYTES = 34, 18
 HOUR_MS = 3_600_000
 # The ids that do not expire during a run do so from this long after its start.
 LATER_MS = 12 * HOUR_MS
@@ -86,7 +86,7 @@ def _ids_by_level(ids: int) -> list[int]:
     room = FIRST_LEVEL_BYTES // (ROW_BYTES + IN_BLOCK_BYTES)
     while ids > sum(levels):
         levels.append(min(room, ids - sum(levels)))
-        room *= LEVEL_FACTOR
+        room *= LEVEL_FACTORS[len(levels) - 1]
     return levels
 
 

@@ -84,10 +84,10 @@ BLOCK_CACHE_BYTES, BLOCK_CACHE_BYTES_MAX = 16 << 20, 256 << 20
 # RocksDB's estimate of the number of rows is no guide, as it is often half of the truth.
 _CACHE_PART = 20
 # The size of a file, and of all files in level 1.
-FILE_BYTES, FIRST_LEVEL_BYTES = 8 << 20, 64 << 20
-# Each level is this many times as large as the one before, and a row is rewritten about this many
-# times in each. RocksDB's default is 10.
-LEVEL_FACTOR = 5
+FILE_BYTES, FIRST_LEVEL_BYTES = 16 << 20, 64 << 20
+# Levels 2 to 6 are each this many times as large as the one before, and a row is rewritten about
+# this many times in each. Level 2 is the first compressed one, so it has more rows for its size.
+LEVEL_FACTORS = (2, 6, 6, 6, 6)
 # Values from this size on are kept apart, so that compactions need not write them again.
 BLOB_BYTES_MIN = 16 << 10
 # One is filled while others are written; only a disk that is too slow needs more than two.
@@ -817,8 +817,10 @@ def store_options(cache: Cache, write_buffer_bytes: int = WRITE_BUFFER_BYTES) ->
     options.set_bottommost_compression_type(DBCompressionType.lz4())
     options.set_level_compaction_dynamic_level_bytes(False)
     options.set_target_file_size_base(FILE_BYTES)
+    options.set_max_compaction_bytes(_COMPACTION_BYTES - 2 * FILE_BYTES)
     options.set_max_bytes_for_level_base(FIRST_LEVEL_BYTES)
-    options.set_max_bytes_for_level_multiplier(LEVEL_FACTOR)
+    options.set_max_bytes_for_level_multiplier(1)
+    options.set_max_bytes_for_level_multiplier_additional([1, *LEVEL_FACTORS, 1])
     # Each compaction of young files rewrites all of the next level, so they wait until they are
     # about as large as that.
     options.set_level_zero_file_num_compaction_trigger(8)
@@ -839,7 +841,7 @@ def store_options(cache: Cache, write_buffer_bytes: int = WRITE_BUFFER_BYTES) ->
     # the backlog. With smaller parts, a lookup spends most of its time on finding the part.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
-    table.set_metadata_block_size(32 << 10)
+    table.set_metadata_block_size(64 << 10)
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_top_level_index_and_filter(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
