@@ -153,7 +153,7 @@ class OAuthServer(RequestValidator):
 
 
 @contextmanager
-def oauth_server(*redirect_uris):
+def oauth_server(*redirect_uris, address=("127.0.0.1", 0)):
     """Serves an OAuthServer on loopback."""
     made = OAuthServer(*redirect_uris)
 
@@ -173,8 +173,8 @@ def oauth_server(*redirect_uris):
         def log_message(self, *_):
             pass
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        made.url = f"http://127.0.0.1:{server.server_port}"
+    with ThreadingHTTPServer(address, Handler) as server:
+        made.url = f"http://{address[0]}:{server.server_port}"
         threading.Thread(target=server.serve_forever, daemon=True).start()
         try:
             yield made

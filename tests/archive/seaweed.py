@@ -46,7 +46,7 @@ class Seaweed(Child):
         }
         os.environ.clear()
         os.environ.update(environment)
-        (data := directory / "seaweed").mkdir()
+        (data := directory / "seaweed").mkdir(exist_ok=True)
         super().__init__(
             "seaweed",
             [

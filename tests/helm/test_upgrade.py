@@ -1,4 +1,4 @@
-"""Tests what `helm upgrade` does to an installation of a released chart."""
+"""Tests what `helm upgrade` does to an installation of the last release's chart."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.helm.chart import PATH, Object, Values, find, render
 from tests.helm.test_chart import CASES, NEW_CASES
-from tests.upgrade.release import RELEASES, ROOT, write_source
+from tests.upgrade.release import LAST, ROOT, write_source
 
 MAY_CHANGE = {
     "minReadySeconds",
@@ -23,36 +23,29 @@ MAY_CHANGE = {
     "updateStrategy",
 }
 """All parts of a StatefulSet's spec that Kubernetes allows an update to change."""
-# The first one has no chart.
-each_release = pytest.fixture(scope="module", params=RELEASES[1:], ids=lambda known: known.version)
 
 
-@each_release
-def released(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[helm_python.Chart]:
-    """Provides a release's chart, from this repository's history."""
+@pytest.fixture(scope="module")
+def released(tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
+    """Provides the last release's chart, from this repository's history."""
     directory = tmp_path_factory.mktemp("released")
-    write_source(request.param.commit, directory, str(PATH.relative_to(ROOT)))
+    write_source(LAST.commit, directory, str(PATH.relative_to(ROOT)))
     with helm_python.Chart.load(directory / PATH.relative_to(ROOT)) as loaded:
         yield loaded
 
 
-@each_release
-def reusing(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[helm_python.Chart]:
-    """Provides today's chart with a release's defaults, as `helm upgrade --reuse-values` renders
-    it."""
+@pytest.fixture(scope="module")
+def reusing(tmp_path_factory: pytest.TempPathFactory) -> Iterator[helm_python.Chart]:
+    """Provides today's chart with the last release's defaults, as `helm upgrade --reuse-values`
+    renders it."""
     copy = tmp_path_factory.mktemp("reusing") / "spillway"
     shutil.copytree(PATH, copy)
     old = subprocess.run(
-        ["git", "show", f"{request.param.commit}:{PATH.relative_to(ROOT) / 'values.yaml'}"],
+        ["git", "show", f"{LAST.commit}:{PATH.relative_to(ROOT) / 'values.yaml'}"],
         cwd=ROOT,
         capture_output=True,
         check=True,
     ).stdout
-    assert old != (PATH / "values.yaml").read_bytes() or request.param == RELEASES[-1]
     (copy / "values.yaml").write_bytes(old)
     with helm_python.Chart.load(copy) as loaded:
         yield loaded
@@ -69,9 +62,6 @@ def test_values_of_the_last_release_may_be_reused(reusing: helm_python.Chart, ca
     defaults."""
     # An installation keeps its image, whereas `make rename` changes the default.
     values = {**CASES[case], "image": {"repository": "own", **CASES[case].get("image", {})}}
-    # It keeps its loaders' resources, too, whose default limit was lower in 0.7.0.
-    if resources := reusing.values.get("loader", {}).get("resources"):
-        values["loader"] = {"resources": resources, **values.get("loader", {})}
     assert without_chance(render(values, of=reusing)) == without_chance(render(values))
 
 

@@ -103,16 +103,24 @@ class ClusterProcesses:
     """Runs one or more nodes of a cluster."""
 
     def __init__(
-        self, directory: Path, nodes: int, flags: list[str] | None = None, admin_token: str = ""
+        self,
+        directory: Path,
+        nodes: int,
+        flags: list[str] | None = None,
+        admin_token: str = "",
+        addresses: list[str] | None = None,
     ) -> None:
-        """With `admin_token`, the nodes ask clients for tokens."""
+        """With `admin_token`, the nodes ask clients for tokens. `addresses` has two for each
+        node: one for clients, and one for peers. By default, they are free ports."""
         self._processes = (
             int(flags[flags.index("--processes") + 1]) if flags and "--processes" in flags else 1
         )
-        ports = free_ports(2 * nodes, self._processes)
+        addresses = addresses or [
+            f"127.0.0.1:{port}" for port in free_ports(2 * nodes, self._processes)
+        ]
         ids = [f"n{i + 1}" for i in range(nodes)]
-        listen = {n: f"127.0.0.1:{ports[2 * i]}" for i, n in enumerate(ids)}
-        peer = {n: f"127.0.0.1:{ports[2 * i + 1]}" for i, n in enumerate(ids)}
+        listen = dict(zip(ids, addresses[::2], strict=True))
+        peer = dict(zip(ids, addresses[1::2], strict=True))
         self.flags = list(flags or [])
         self._token = admin_token
         if admin_token:

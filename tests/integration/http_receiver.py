@@ -15,13 +15,13 @@ SECONDS_MAX = 60.0  # limit for everything that must happen; a test that reaches
 class Receiver:
     """An HTTP server. `answer` decides what it answers; by default, success."""
 
-    def __init__(self) -> None:
+    def __init__(self, host: str = "127.0.0.1", port: int | None = None) -> None:
         self.requests: list[tuple[str, dict[str, str]]] = []
         self.answer: Callable[[str, dict[str, str]], Awaitable[web.Response | None]] | None = None
         self.came = asyncio.Event()
         application = web.Application()
         application.router.add_post("/", self._handle)
-        self.server = TestServer(application)
+        self.server = TestServer(application, host=host, port=port)
 
     async def _handle(self, request: web.Request) -> web.Response:
         body, headers = (await request.read()).decode(), dict(request.headers)

@@ -1,4 +1,4 @@
-"""Provides earlier releases, and clusters that can run them."""
+"""Provides the last release, and clusters that can run it."""
 
 from __future__ import annotations
 
@@ -8,19 +8,14 @@ from pathlib import Path
 import pytest
 
 from tests.integration.cluster_process import ClusterProcesses
-from tests.upgrade.release import RELEASES, Release
-
-PARAMETERS = [
-    pytest.param(known, id=known.version, marks=pytest.mark.xdist_group(f"upgrade-{known.version}"))
-    for known in RELEASES
-]
+from tests.upgrade.release import LAST, Release
 
 
-@pytest.fixture(scope="session", params=PARAMETERS)
-def previous(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """Provides each earlier release whose nodes can work beside those of this version."""
+@pytest.fixture(scope="session")
+def previous(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """Provides the last release, from which a rolling upgrade starts."""
     try:
-        return Release(request.param, tmp_path_factory.mktemp("previous"))
+        return Release(LAST, tmp_path_factory.mktemp("previous"))
     except LookupError as error:
         pytest.skip(f"UPGRADES ARE NOT TESTED: {error}")
 

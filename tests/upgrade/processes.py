@@ -88,6 +88,15 @@ async def at_level(client: Client, level: int) -> None:
     await until(reached, f"the feature level is {level}")
 
 
+async def drained(client: Client, destination: str) -> None:
+    """Waits until a destination has no messages."""
+
+    async def is_empty() -> bool:
+        return not (await client.admin.destination_stats(destination)).messages
+
+    await until(is_empty, f"{destination} is empty")
+
+
 async def exchange(processes: ClusterProcesses, node: NodeProcess, crash: bool = False) -> None:
     """Stops a node, and starts it with its new version. Waits until every node leads its shards
     again. Each of the three nodes leads some shards and follows in all others, so both versions

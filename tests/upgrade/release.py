@@ -25,7 +25,7 @@ class Known(NamedTuple):
     level: int  # highest feature level that it knows
 
 
-# Nodes of this version must be able to work beside these: one release for each stored format.
+# One release for each stored format. The folder `stored` has data that each has written.
 RELEASES = (
     Known("0.1.0", "8d6b66683c0d235888b597b249349ec47728ae8f", 1),
     Known("0.3.0", "0bb696f", 3),
@@ -35,6 +35,7 @@ RELEASES = (
     Known("0.7.0", "4182c7c1", 7),
     Known("0.8.0", "e25a9901", 8),
 )
+LAST = RELEASES[-1]  # the only one that tests run, and that must work beside this version
 
 
 def write_source(commit: str, directory: Path, *folders: str) -> None:

@@ -20,7 +20,6 @@ from spillway.broker.core.features import LEVEL_MAX
 from tests.hub import SMALL_NODE, Hub
 from tests.integration.http_receiver import Receiver
 from tests.markers import files_with, marker
-from tests.upgrade.conftest import PARAMETERS
 from tests.waiting import block_until
 
 PROGRAMS = ("node", "web", "dispatcher", "archiver", "loader")
@@ -275,7 +274,6 @@ def lose_the_machine_and_restore(life):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("previous", PARAMETERS[-1:], indirect=True)
 async def test_a_hub_is_upgraded_backed_up_and_restored(previous, tmp_path):
     """All that the hub accepted before its backup is delivered and loaded, and the customer's link,
     keys, secrets and warehouse work afterwards. The upgrade keeps all settings."""

@@ -1,4 +1,4 @@
-"""Upgrades a cluster of an earlier release under load: events come in, a route copies them, and
+"""Upgrades a cluster of the last release under load: events come in, a route copies them, and
 dispatchers deliver."""
 
 from __future__ import annotations
@@ -14,17 +14,15 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import pytest
-from spillway.broker.core.features import COLOCATION, LEVEL_MAX
+from spillway.broker.core.features import LEVEL_MAX
 from spillway.client import Client, Destination, HttpTarget, Route, RouteTarget
 
 from bench.harness.history import Delivery, judge
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import exchange, tools
 from tests.upgrade.release import ROOT, Release
-from tests.waiting import SECONDS_MAX, until
+from tests.waiting import until
 
 SOURCE = "events"
 DISPATCHED = ("old-1", "old-2", "new-1", "new-2")  # by the dispatcher of that version
@@ -45,7 +43,6 @@ class Job:
 
     def __init__(self) -> None:
         self.sending = True
-        self.batch = BATCH
         self.sent: dict[str, int] = {}
         # By target and tenant.
         self._got: defaultdict[tuple[str, str], list[Delivery]] = defaultdict(list)
@@ -55,13 +52,13 @@ class Job:
         """Sends a tenant's events as fast as they arrive."""
         self.sent[tenant] = 0
         while self.sending:
-            if (first := self.sent[tenant]) < self._arrived(tenant) + BATCHES_AHEAD * self.batch:
-                self.sent[tenant] += self.batch
+            if (first := self.sent[tenant]) < self._arrived(tenant) + BATCHES_AHEAD * BATCH:
+                self.sent[tenant] += BATCH
                 await send(
                     tenant,
                     [
                         {"type": "track", "userId": str(n % USERS), "messageId": str(n)}
-                        for n in range(first, first + self.batch)
+                        for n in range(first, first + BATCH)
                     ],
                 )
             await asyncio.sleep(0.05)
@@ -161,12 +158,10 @@ async def released_client(previous: Release, addresses: list[str], job: Job) -> 
         await process.wait()
 
 
-@pytest.mark.parametrize("previous", PARAMETERS[2:], indirect=True)
 async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: Path) -> None:
     """Web servers and dispatchers of both versions, and the release's client, work all the time:
-    while the nodes are upgraded one by one, while the feature level rises, while the route is
-    colocated, and when a node crashes before and after that. No copy is lost, stored twice or
-    reordered."""
+    while the nodes are upgraded one by one, while the feature level rises, and when a node crashes
+    before and after that. No copy is lost, stored twice or reordered."""
     job, receiver, processes = Job(), Receiver(), ClusterProcesses(tmp_path, 3)
     receiver.answer = job.take_request
     for node in processes.nodes.values():
@@ -196,14 +191,6 @@ async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: 
         async def raised() -> bool:
             return (await client.cluster.status()).feature_level == LEVEL_MAX
 
-        async def colocated() -> bool:
-            places = await client.admin.colocate_route(SOURCE, timeout=SECONDS_MAX)
-            done = all(one.source == SOURCE and not one.tenants_left for one in places)
-            # A tenant moves only if its queues drain within a second. A slow machine manages that
-            # only with a smaller backlog.
-            job.batch = BATCH if done else max(1, job.batch // 2)
-            return done
-
         async def empty() -> bool:
             return not any(
                 [(await client.admin.destination_stats(name)).messages for name in TARGETS]
@@ -220,13 +207,8 @@ async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: 
                 await exchange(processes, node, crash=node.node_id == "n2")
             await until(raised, "the level is raised")
             await job.flows()
-            before = await client.admin.colocate_route(SOURCE, dry_run=True)
-            # Then a new route is colocated.
-            assert {one.source for one in before} == {
-                SOURCE if previous.level >= COLOCATION else ""
-            }
-            await until(colocated, "the route is colocated")
-            await job.flows()
+            places = await client.admin.colocate_route(SOURCE, dry_run=True)
+            assert {one.source for one in places} == {SOURCE}
             await exchange(processes, processes.nodes["n1"], crash=True)
             await job.flows()
             job.sending = False

@@ -1,4 +1,4 @@
-"""Tests that programs written for an earlier release run unchanged with today's package and
+"""Tests that programs written for the last release run unchanged with today's package and
 nodes."""
 
 from __future__ import annotations
@@ -16,43 +16,33 @@ from spillway.client.files.policy_file import load_destinations, load_routes
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import blocks
-from tests.upgrade.release import RELEASES, ROOT, Known, write_source
+from tests.upgrade.release import LAST, ROOT, write_source
 
-FIRST = {
+PROGRAMS = {
+    "app.py",
+    "customer_data.py",
     "fan_out.py",
+    "forwarder.py",
+    "guide.py",
     "ordered_consumer.py",
+    "pools.py",
     "produce.py",
+    "raw.py",
     "redrive.py",
     "webhooks.py",
-    "bridge.py",
-    "guide.py",
-    "raw.py",
 }
-# Earlier releases have those of 0.3.0.
-PROGRAMS = {"0.3.0": FIRST, "0.4.0": FIRST | {"customer_data.py", "pools.py", "app.py"}}
-PROGRAMS["0.5.0"] = PROGRAMS["0.6.0"] = PROGRAMS["0.7.0"] = PROGRAMS["0.4.0"]
-PROGRAMS["0.8.0"] = PROGRAMS["0.4.0"] - {"bridge.py"} | {"forwarder.py"}
 ARGUMENTS = {"customer_data.py": ["--imported", "5000"]}
 # Examples that use nothing of Spillway: they are receivers, or read the API of another service.
 STANDALONE = ("receiver.py", "relay.py", "export_segment.py", "export_svix.py")
 ADDRESS = "127.0.0.1:7070"  # where these programs look for a node
 
 
-@pytest.fixture(
-    params=[known for known in RELEASES if known.version in PROGRAMS],
-    ids=lambda known: known.version,
-)
-def release(request: pytest.FixtureRequest) -> Known:
-    """Provides each release with programs of its own."""
-    return request.param
-
-
 @pytest.fixture
-def released(release: Known, tmp_path: Path) -> Path:
+def released(tmp_path: Path) -> Path:
     """Writes the release's examples and documentation to a directory. The programs of its pages
     become files in `programs`."""
     try:
-        write_source(release.commit, tmp_path, "examples", "docs")
+        write_source(LAST.commit, tmp_path, "examples", "docs")
     except LookupError as error:
         pytest.skip(f"OLD PROGRAMS ARE NOT TESTED: {error}")
     for name in STANDALONE:
@@ -98,25 +88,14 @@ def failures(
     return found
 
 
-def is_tested_earlier(release: Known, example: Path) -> bool:
-    """Returns whether the release before had the very same example, which has then been run."""
-    earlier = RELEASES[RELEASES.index(release) - 1]
-    differs = ["git", "diff", "--quiet", earlier.commit, release.commit, "--"]
-    return (
-        earlier.version in PROGRAMS
-        and subprocess.run([*differs, f"examples/{example.name}"], cwd=ROOT).returncode == 0
-    )
-
-
-def test_programs_of_a_release_run(release: Known, released: Path, address: str) -> None:
+def test_programs_of_a_release_run(released: Path, address: str) -> None:
     """The release's examples, and the programs in its documentation, still run. They check what
     they get, and end by themselves."""
     examples, programs = (
         sorted((released / folder).glob("*.py")) for folder in ("examples", "programs")
     )
-    assert {one.name for one in (*examples, *programs)} == PROGRAMS[release.version]
-    changed = [one for one in examples if not is_tested_earlier(release, one)]
-    assert failures([*changed, *programs], address) == {}
+    assert {one.name for one in (*examples, *programs)} == PROGRAMS
+    assert failures([*examples, *programs], address) == {}
 
 
 def test_programs_of_a_release_are_typed(released: Path) -> None:
@@ -132,7 +111,6 @@ def test_programs_of_a_release_are_typed(released: Path) -> None:
     assert not checked.returncode, checked.stdout
 
 
-@pytest.mark.parametrize("release", RELEASES[-1:], ids=lambda known: known.version, indirect=True)
 def test_a_client_that_breaks_programs_is_found(
     released: Path, address: str, tmp_path: Path
 ) -> None:

@@ -1,4 +1,4 @@
-"""Tests clusters in which nodes of an earlier release and of this one work together, as real
+"""Tests clusters in which nodes of the last release and of this one work together, as real
 processes under load. They are upgraded, and taken back as long as the feature level allows it."""
 
 from __future__ import annotations
@@ -11,29 +11,17 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-import grpc
-import pytest
-from spillway.broker.core.features import LEVEL_MAX, LEVELS, MEMBERS, TARGETS
+from spillway.broker.core.features import LEVEL_MAX, LEVELS
 from spillway.client import (
-    Batch,
     Client,
     ClusterStatus,
     Destination,
     HttpTarget,
-    Record,
-    Unavailable,
 )
-from spillway.client.admin.convert import destination_to_pb
 from spillway.contract.version import VERSION
-from spillway.dispatcher.broker import ClientBroker
-from spillway.dispatcher.dispatcher import Dispatcher
-from spillway.v1.admin_service_pb2 import UpdateDestinationRequest
-from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
-from tests.integration.http_receiver import Receiver
 from tests.integration.traffic import Traffic, settled, traffic
-from tests.upgrade.conftest import PARAMETERS
 from tests.upgrade.processes import exchange
 from tests.upgrade.release import ROOT, Release
 from tests.waiting import until
@@ -50,12 +38,6 @@ HOOK = Destination(
 RULED = dataclasses.replace(
     HOOK, http=dataclasses.replace(HOOK.http, statuses={"404": "dead_letter"})
 )
-AUTO = dataclasses.replace(HOOK, http=dataclasses.replace(HOOK.http, concurrency_max="auto"))
-STORING = dataclasses.replace(
-    HOOK, http=dataclasses.replace(HOOK.http, batch=Batch(failed="body.errors", stores_rest=True))
-)
-# With the field, and its level.
-TOO_NEW = ((RULED, "statuses", TARGETS), (AUTO, "concurrency", 5), (STORING, "batch", 6))
 
 
 async def flows(flow: Traffic) -> None:
@@ -107,15 +89,6 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
         async with Client(processes.addresses) as client, traffic(client) as flow:
             await flows(flow)
             assert (await client.admin.create_destination(HOOK)).http == HOOK.http
-            # None if no later level has added an HTTP option.
-            unknown = [one for one in TOO_NEW if one[2] > previous.level][:1]
-            for too_new, field, _ in unknown:
-                (told,) = (await client.admin.update_destination(too_new)).warnings
-                assert (
-                    told.startswith(f"destination.http.{field}")
-                    and "the node is too old to support" in told
-                )
-                await client.admin.update_destination(HOOK)
             for node_id in IDS:
                 node = processes.nodes[node_id]
                 node.env = {}
@@ -130,25 +103,14 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                     )
                     assert versions(found) == {"n1": VERSION, "n2": VERSION, "n3": previous.version}
                     (problem,) = found.problems
-                    # The second is the wording of n3, which may be the node that answers.
-                    assert problem.what in [
-                        f"the cluster stays at feature level {previous.level}, {words}: n3 "
-                        f"(version {previous.version})"
-                        for words in ("the highest supported by", "as these know no more")
-                    ]
+                    assert problem.what == (
+                        f"the cluster stays at feature level {previous.level}, the highest "
+                        f"supported by: n3 (version {previous.version})"
+                    )
                     newer = LEVELS[previous.level + 1].since
                     assert problem.remedy.startswith(
                         f"run version {newer} or newer "
                     ) and problem.remedy.endswith("lower feature_level_max")
-                    if previous.level < MEMBERS:
-                        with pytest.raises(
-                            Unavailable,
-                            match=(
-                                r"upgrade every node; (it waits|the cluster is waiting) for n3 "
-                                r"\((knows|supports) up to level 1\)"
-                            ),
-                        ):
-                            await client.cluster.drain("n1", timeout=5)
                     async with Client(node.address) as upgraded:
                         assert (await upgraded.admin.get_destination("hook")).http == HOOK.http
                         changed = await upgraded.admin.update_destination(HOOK)
@@ -159,21 +121,6 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                             return await client.admin.get_destination("hook") == changed
 
                         await until(known, "the node knows what it changed through an older one")
-                    # Asks this node directly. The client would ask the old node next, and only warn
-                    # as above.
-                    for too_new, _, level in unknown:
-                        refusal = (
-                            f"at feature level {previous.level}, and this needs {level}: upgrade "
-                            "every node"
-                        )
-                        with (
-                            grpc.insecure_channel(node.address) as channel,
-                            pytest.raises(grpc.RpcError, match=refusal),
-                        ):
-                            AdminServiceStub(channel).UpdateDestination(
-                                UpdateDestinationRequest(destination=destination_to_pb(too_new)),
-                                timeout=5,
-                            )
 
             async def raised() -> bool:
                 return (await client.cluster.status()).feature_level == LEVEL_MAX
@@ -203,11 +150,10 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
     node.stop()
     previous.run(node)
     node.start()
-    itself = "this one" if previous.level < 7 else "this version"  # 0.7.0 changed the wording
     await ends(
         node,
         3,
-        f"has format {LEVEL_MAX}, written by a newer Spillway; {itself} reads up to "
+        f"has format {LEVEL_MAX}, written by a newer Spillway; this version reads up to "
         f"{previous.level}: start the newer version",
     )
     node.env = {}
@@ -226,34 +172,11 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
     previous.run(node)
     node.argv = node.argv[:-2]
     node.start()
-    # This release does not understand why it is refused, so the others report it.
-    if previous.level < MEMBERS:
-        known_of_n3 = (
-            f"node n3 (version {previous.version}) supports feature levels up to "
-            f"{previous.level}, but the cluster is at level {LEVEL_MAX}, so the other nodes "
-            "refuse it"
-        )
-        async with Client(processes.nodes["n1"].address) as client:
-
-            async def named() -> bool:
-                return any(p.what == known_of_n3 for p in (await client.cluster.status()).problems)
-
-            await until(named, "the status says what is wrong with n3")
-
-        async def logged() -> bool:
-            return (
-                f"refused: node 'n3': the cluster is at feature level {LEVEL_MAX}"
-                in processes.nodes["n1"].text()
-            )
-
-        await until(logged, "whoever calls n3 says so, too")
-    else:
-        await ends(
-            node,
-            3,
-            f"the cluster is at feature level {LEVEL_MAX}; this version knows up to "
-            f"{previous.level}",
-        )
+    await ends(
+        node,
+        3,
+        f"the cluster is at feature level {LEVEL_MAX}; this version knows up to {previous.level}",
+    )
     await ends(newcomer, 2, "the cluster refused to let this node join: feature_max: " + too_low)
 
 
@@ -281,41 +204,3 @@ async def test_an_upgrade_is_taken_back(previous: Release, cluster: Make) -> Non
             previous.run(processes.nodes[node_id])
             await exchange(processes, processes.nodes[node_id], crash=node_id == "n2")
             await flows(flow)
-
-
-# For a dispatcher, all nodes before 0.4 are alike. test_job.py runs one beside each later release.
-@pytest.mark.parametrize("previous", [PARAMETERS[1], PARAMETERS[-1]], indirect=True)
-async def test_a_dispatcher_stands_beside_both(previous: Release, cluster: Make) -> None:
-    """A dispatcher of this version delivers everything once and in order while the cluster is
-    upgraded: from nodes of the earlier release, from both versions together, and from upgraded
-    nodes."""
-    keys, each = 30, 5  # queues on every node, and messages for each of them between two changes
-    processes = cluster()
-    for node in processes.nodes.values():
-        previous.run(node)
-    await asyncio.to_thread(processes.start)
-    receiver = Receiver()
-    await receiver.server.start_server()
-    url = str(receiver.server.make_url("/"))
-    wanted = [str(i) for i in range(each * (len(IDS) + 1))]
-    async with Client(processes.addresses) as client, client.producer() as producer:
-        await client.admin.create_destination(
-            Destination("hook", http=HttpTarget(url, allow_private_addresses=True))
-        )
-        dispatcher = Dispatcher(ClientBroker(client), watch_seconds=0.1)
-        running = asyncio.create_task(dispatcher.run())
-        for now, node_id in enumerate((None, *IDS)):
-            if node_id is not None:
-                processes.nodes[node_id].env = {}
-                await exchange(processes, processes.nodes[node_id])
-            for body in wanted[now * each : (now + 1) * each]:
-                await producer.send_many(
-                    [Record("hook", body.encode(), tenant=f"t{i}") for i in range(keys)]
-                )
-            await receiver.until(
-                lambda sent=keys * each * (now + 1): len(receiver.requests) >= sent
-            )
-        dispatcher.stop()
-        await running
-    await receiver.server.close()
-    assert [receiver.bodies(f"t{i}") for i in range(keys)] == [wanted] * keys

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import subprocess
 from base64 import b64encode
 from contextlib import contextmanager
@@ -33,7 +32,6 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from tests.golden import golden
 from tests.marked_secrets import MARKED, MARKER
 from tests.upgrade.processes import SPILLWAY
-from tests.upgrade.release import RELEASES, Release
 from tests.waiting import until
 
 POLICY = DeliveryPolicy(backoff_base=0.05, backoff_cap=0.2)
@@ -69,7 +67,7 @@ class Site:
         await asyncio.to_thread(self.nodes.wait_ready)
 
     @contextmanager
-    def dispatcher(self, keys=None, env=None):
+    def dispatcher(self, keys=None):
         with (self.nodes.directory / "dispatcher.log").open("ab") as log:
             process = subprocess.Popen(
                 [
@@ -81,7 +79,6 @@ class Site:
                     ",".join(self.nodes.addresses),
                     *(("--seal-keys", keys) if keys else ()),
                 ],
-                env=os.environ | (env or {}),
                 stderr=log,
             )
         try:
@@ -322,12 +319,8 @@ async def test_resealing_sends_no_key_to_a_url_that_it_was_not_given_for(
 
 
 async def test_messages_wait_with_a_reason_for_a_dispatcher_that_has_the_key(
-    cluster, command_line, receiver, tmp_path
+    cluster, command_line, receiver
 ):
-    try:
-        old = Release(RELEASES[2], tmp_path / "old")
-    except LookupError as error:
-        pytest.skip(str(error))
     site = Site(cluster(1, ["--shards", "1"], start=False), command_line, receiver)
     key = await site.new_key()
     await site.restart(key)
@@ -346,22 +339,16 @@ async def test_messages_wait_with_a_reason_for_a_dispatcher_that_has_the_key(
             name: await site.send(client, name, "acme") for name in ("own", "signed", "wrapped")
         }
 
-        for env, reason in (
-            (old.env, "DISPATCHER_FOR_SEALED_SECRETS"),
-            (None, f"{key.split('_')[1]}, which needs a dispatcher with"),
-        ):
+        reason = f"{key.split('_')[1]}, which needs a dispatcher with"
 
-            async def explained(reason=reason):
-                return all(
-                    [
-                        reason in (await client.admin.explain(name, "acme")).sentence
-                        for name in events
-                    ]
-                )
+        async def explained():
+            return all(
+                [reason in (await client.admin.explain(name, "acme")).sentence for name in events]
+            )
 
-            with site.dispatcher(env=env):
-                await until(explained, f"explain says {reason}")
-                await site.deliver(client, "own", "neighbour")
+        with site.dispatcher():
+            await until(explained, f"explain says {reason}")
+            await site.deliver(client, "own", "neighbour")
         assert not receiver.bodies("acme")
 
         with site.dispatcher(site.keys):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -37,11 +36,9 @@ def names(receiver: Receiver, event: int) -> set[str]:
 
 
 @contextmanager
-def dispatcher(address: str, env: dict[str, str] | None = None) -> Iterator[None]:
-    """Runs one, of the release in `env`."""
-    with subprocess.Popen(
-        [*SPILLWAY, "dispatch", "--address", address], env=os.environ | (env or {})
-    ) as process:
+def dispatcher(address: str) -> Iterator[None]:
+    """Runs one."""
+    with subprocess.Popen([*SPILLWAY, "dispatch", "--address", address]) as process:
         try:
             yield
         finally:

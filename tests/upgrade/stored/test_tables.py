@@ -7,9 +7,8 @@ import asyncio
 import json
 import os
 import subprocess
-import sys
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -20,31 +19,22 @@ import psycopg
 import pytest
 from psycopg.rows import dict_row
 from spillway.broker.core.features import LEVEL_MAX
-from spillway.client import Client, TokenScope
-from spillway.contract.http.seal_keys import new_key
 from spillway.contract.warehouses import KINDS
-from spillway.warehouse.layout import FIRST_LAYOUT
 from spillway.warehouse.writers import iceberg
 from spillway.warehouse.writers.interface import Connection
 
 from bench.harness.children import Children, wait_listening
 from bench.harness.warehouses import Postgres, running_postgres
 from tests.archive.seaweed import TABLE_BUCKET, WEED, Seaweed
-from tests.integration.cluster_process import ClusterProcesses
-from tests.integration.http_receiver import Receiver
-from tests.unit.warehouse.calls import archived, track
-from tests.upgrade.conftest import PARAMETERS
-from tests.upgrade.processes import at_level, call, running, tools
-from tests.upgrade.release import Release
+from tests.upgrade.processes import at_level, call, drained, running, tools
+from tests.upgrade.release import Known, Release
+from tests.upgrade.stored.contents import PLAN
+from tests.upgrade.stored.installation import PRIVATE_KEY, PUBLIC_KEY, installed, write_seal_key
+from tests.upgrade.stored.recordings import clock_of, pack, since, unpack
 from tests.waiting import until
-from tests.warehouse.parquet_folder import Folder
 
-ADMIN_TOKEN = "the-operators-token-for-an-upgrade"
+DUMP = "postgres.sql"
 RULES = {"hash_fields": ["properties.email"], "drop_fields": ["properties.phone"]}
-PLAN = {
-    "on_violation": "dead_letter",
-    "events": {"Paid": {"properties": {"properties": {"required": ["total"]}}}},
-}
 # With the column that names a row.
 TABLES = {
     "tracks": "id",
@@ -60,7 +50,7 @@ class Warehouses:
     """Reads the tables of the tenant `acme`, in one warehouse of each kind."""
 
     def __init__(self, postgres: Postgres, s3: Seaweed, directory: Path) -> None:
-        self.directory, self._dsn = directory, postgres.dsn
+        self.directory, self.dsn = directory, postgres.dsn
         values = {
             "prefix": TABLE_BUCKET,
             "signing_name": "s3",
@@ -83,7 +73,7 @@ class Warehouses:
 
     def rows(self, kind: str, table: str) -> Rows:
         if kind == "postgres":
-            with psycopg.connect(self._dsn, row_factory=dict_row) as session:
+            with psycopg.connect(self.dsn, row_factory=dict_row) as session:
                 return session.execute(f"select * from acme.{table}").fetchall()
         if kind == "parquet":
             files = self.directory / "acme" / table / "*.parquet"
@@ -123,20 +113,21 @@ class Warehouses:
             await until(lambda kind=kind: asyncio.to_thread(has, kind), lambda: str(found))
 
 
-@pytest.fixture
-def warehouses(tmp_path: Path) -> Iterator[Warehouses]:
-    if not WEED.exists():
-        pytest.skip("needs `make seaweedfs`")
-    if not list(Path("/usr/lib/postgresql").glob("*/bin/postgres")):
-        pytest.skip("apt-get install postgresql")
-
+@contextmanager
+def serving(directory: Path) -> Iterator[Warehouses]:
+    """Runs the warehouses' servers, with the tables of a recording if the directory has one."""
+    dump = directory / DUMP
     with Children() as children, patch.dict(os.environ):
-        s3 = children.start(Seaweed(tmp_path, iceberg=True))
-        with running_postgres(tmp_path) as postgres:
-            s3.create_bucket()
-            s3.create_table_bucket()
+        s3 = children.start(Seaweed(directory, iceberg=True))
+        with running_postgres(directory) as postgres:
+            if dump.exists():
+                load = "psql", "--quiet", "--set=ON_ERROR_STOP=1", f"--file={dump}", postgres.dsn
+                subprocess.run(load, check=True)
+            else:
+                s3.create_bucket()
+                s3.create_table_bucket()
             wait_listening(s3, s3.iceberg_port)
-            with closing(Warehouses(postgres, s3, tmp_path / "tables")) as found:
+            with closing(Warehouses(postgres, s3, directory / "tables")) as found:
                 yield found
 
 
@@ -149,14 +140,21 @@ async def configure(session: aiohttp.ClientSession, url: str, warehouses: Wareho
         *({"name": k, "http": {"warehouse": k, "url_per_tenant": True} | private} for k in KINDS),
     ):
         await call(session, "CreateDestination", destination=destination)
-    for kind, endpoint in warehouses.endpoints.items():
-        tenant = {"name": "acme", "http": endpoint | RULES}
-        await call(session, "UpdateTenants", destination=kind, tenants=[tenant])
+    await connect(session, warehouses)
 
     targets = [{"destination": "archive"}, {"destination": "crm"}]
     await call(session, "CreateRoute", route={"source": "events", "targets": targets})
     await call(session, "SetPlan", tenant="acme", document=json.dumps(PLAN))
     return (await call(session, "CreateWriteKey", tenant="acme", source="events"))["secret"]
+
+
+async def connect(session: aiohttp.ClientSession, warehouses: Warehouses, **values: str) -> None:
+    """Tells the node where the warehouses' servers are."""
+    for kind, endpoint in warehouses.endpoints.items():
+        http = endpoint | RULES | {"values": endpoint.get("values", {}) | values}
+        await call(
+            session, "UpdateTenants", destination=kind, tenants=[{"name": "acme", "http": http}]
+        )
 
 
 async def visit(session: aiohttp.ClientSession, key: str, number: int, *users: str) -> None:
@@ -179,13 +177,6 @@ async def visit(session: aiohttp.ClientSession, key: str, number: int, *users: s
         assert response.ok, await response.text()
 
 
-async def drained(client: Client, destination: str) -> None:
-    async def is_empty() -> bool:
-        return not (await client.admin.destination_stats(destination)).messages
-
-    await until(is_empty, f"{destination} is empty")
-
-
 def filled(rows: Rows, *users: str) -> Rows:
     """Returns some users' rows without their empty columns, which may have been added later."""
     return [
@@ -195,72 +186,84 @@ def filled(rows: Rows, *users: str) -> Rows:
     ]
 
 
-@pytest.mark.timeout(600)  # it starts two servers, and eight programs with their children
-# The first one that has warehouses.
-@pytest.mark.parametrize("previous", PARAMETERS[5:], indirect=True)
-async def test_the_tables_of_a_release_are_continued_and_erased_from(
-    previous: Release, warehouses: Warehouses, tmp_path: Path
-) -> None:
+def programs(directory: Path) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Returns the commands of the archiver and of the loader."""
+    store = str(directory / "archive"), "--every", "1s"
+    tables = "--directory", str(directory / "tables")
+    return ("archive", "archive", *store), ("load", *store, "--syncs", "3", *tables)
+
+
+async def record(known: Known, release: Release, directory: Path) -> None:
     """When the release's programs are killed, visit 1 is in the tables, visit 2 in the archive and
-    visit 3 in the node. One erasure has reached the tables, and another has not. This version loads
-    the rest once, keeps the old rows as they are until a reload fills their columns, and erases
-    rows of both versions."""
-    private_key, public_key = new_key()
-    (keys := tmp_path / "keys.pem").write_text(private_key)
-    flags = ["--shards", "2", "--seal-public-key", public_key.text]
-    processes, receiver = ClusterProcesses(tmp_path, 1, flags, admin_token=ADMIN_TOKEN), Receiver()
-    node = processes.nodes["n1"]
-    store = str(tmp_path / "archive"), "--every", "1s"
-    archiver = "archive", "archive", *store
-    loader = "load", *store, "--syncs", "3", "--directory", str(warehouses.directory)
+    visit 3 in the node. One erasure has reached the tables, and another has not."""
+    write_seal_key(directory)
+    archiver, loader = programs(directory)
+    with serving(directory) as warehouses:
+        async with installed(known, directory, 1, release.env) as site, site.client() as client:
+            await asyncio.to_thread(site.cluster.start)
+            await at_level(client, known.level)
+            site.use_token(token := await site.create_token())
+            async with tools(site.address, site.env) as web:
+                key = await configure(web, site.url, warehouses)
+                with running(site.address, site.env, *archiver):
+                    await visit(web, key, 1, "ada", "bob", "cy", "dee")
+                    await drained(client, "archive")
+                    with running(site.address, site.env, *loader):
+                        await warehouses.have({"ada": [1], "bob": [1], "cy": [1], "dee": [1]})
+                        await client.admin.erase_users("acme", ["dee"])
+                        await warehouses.have({"ada": [1], "bob": [1], "cy": [1]})
+                    await visit(web, key, 2, "ada", "bob", "cy")
+                    await drained(client, "archive")
+                await client.admin.erase_users("acme", ["cy"])
+                await visit(web, key, 3, "ada", "bob")
+                await drained(client, "crm")
+        dump = "pg_dump", "--no-owner", f"--file={directory / DUMP}", warehouses.dsn
+        await asyncio.to_thread(subprocess.run, dump, check=True)
 
-    async with AsyncExitStack() as stack:
-        stack.callback(processes.end)
-        await stack.enter_async_context(receiver.server)
-        previous.run(node)
-        await asyncio.to_thread(processes.start)
-        client = await stack.enter_async_context(Client(node.address, token=ADMIN_TOKEN))
-        await at_level(client, previous.level)
-        scopes = [TokenScope(action) for action in ("produce", "lease", "admin")]
-        _, token = await client.admin.create_token("programs", scopes)
-        new = {"SPILLWAY_TOKEN": token, "SPILLWAY_SEAL_KEYS": str(keys)}
-        old = new | previous.env
+    members = [PRIVATE_KEY, PUBLIC_KEY, "n1", "archive", "tables", "seaweed", DUMP]
+    notes = {"token": token, "key": key, "sent": site.receiver.bodies("acme")}
+    pack(known, "tables", directory, members, notes)
 
-        async with tools(node.address, old) as web:
-            key = await configure(web, str(receiver.server.make_url("/")), warehouses)
-            with running(node.address, old, *archiver):
-                await visit(web, key, 1, "ada", "bob", "cy", "dee")
-                await drained(client, "archive")
-                with running(node.address, old, *loader):
-                    await warehouses.have({"ada": [1], "bob": [1], "cy": [1], "dee": [1]})
-                    await client.admin.erase_users("acme", ["dee"])
-                    await warehouses.have({"ada": [1], "bob": [1], "cy": [1]})
-                await visit(web, key, 2, "ada", "bob", "cy")
-                await drained(client, "archive")
-            await client.admin.erase_users("acme", ["cy"])
-            await visit(web, key, 3, "ada", "bob")
-            await drained(client, "crm")
-        await asyncio.to_thread(node.kill)
+
+@pytest.mark.timeout(600)  # it starts two servers, and five programs with their children
+@pytest.mark.skipif(not WEED.exists(), reason="needs `make seaweedfs`")
+@pytest.mark.skipif(
+    not list(Path("/usr/lib/postgresql").glob("*/bin/postgres")),
+    reason="apt-get install postgresql",
+)
+@since(7)  # the first one with warehouses
+async def test_tables_are_continued_and_erased_from(known: Known, tmp_path: Path) -> None:
+    """This version loads the rest once, keeps the old rows as they are until a reload fills their
+    columns, and erases rows of both versions."""
+    notes = unpack(known, "tables", tmp_path)
+    archiver, loader = programs(tmp_path)
+    with serving(tmp_path) as warehouses:
+        await warehouses.have({"ada": [1], "bob": [1], "cy": [1]})
         before = {kind: filled(warehouses.rows(kind, "paid"), "ada", "bob") for kind in KINDS}
-
-        node.env = {}
-        await asyncio.to_thread(processes.start)
-        await at_level(client, LEVEL_MAX)
-        async with tools(node.address, new) as web:
-            with running(node.address, new, *archiver), running(node.address, new, *loader):
-                await visit(web, key, 4, "ada", "bob")
-                await warehouses.have({"ada": [1, 2, 3, 4], "bob": [1, 2, 3, 4]})
-                for kind in KINDS:
-                    check_tables(warehouses, kind, before[kind], previous)
-                await reload(web, warehouses)
-                await client.admin.erase_users("acme", ["ada"])
-                await warehouses.have({"bob": [1, 2, 3, 4]})
-            await drained(client, "crm")
-        stopped = [one async for one in client.admin.list_dead_letters("crm")]
+        async with installed(known, tmp_path, 1, clock_of(notes)) as site, site.client() as client:
+            await asyncio.to_thread(site.cluster.start)
+            await at_level(client, LEVEL_MAX)
+            site.use_token(notes["token"])
+            async with tools(site.address, site.env) as web:
+                await connect(web, warehouses)
+                with (
+                    running(site.address, site.env, *archiver),
+                    running(site.address, site.env, *loader),
+                ):
+                    await visit(web, notes["key"], 4, "ada", "bob")
+                    await warehouses.have({"ada": [1, 2, 3, 4], "bob": [1, 2, 3, 4]})
+                    for kind in KINDS:
+                        check_tables(warehouses, kind, before[kind], known)
+                    await reload(web, warehouses)
+                    await client.admin.erase_users("acme", ["ada"])
+                    await warehouses.have({"bob": [1, 2, 3, 4]})
+                await drained(client, "crm")
+            stopped = [one async for one in client.admin.list_dead_letters("crm")]
 
     # The webhook got the same treatment from both dispatchers. A crash may repeat a delivery.
     assert [one.key for one in stopped] == ["bob"] * 4
-    calls = {one["messageId"]: one for one in map(json.loads, receiver.bodies("acme"))}
+    bodies = notes["sent"] + site.receiver.bodies("acme")
+    calls = {one["messageId"]: one for one in map(json.loads, bodies)}
     payments = [calls[f"paid-bob-{n}"]["properties"] for n in (1, 2, 3, 4)]
     assert not any(name.startswith("invalid") for name in calls)
     check_hidden(payments)
@@ -268,10 +271,7 @@ async def test_the_tables_of_a_release_are_continued_and_erased_from(
 
 async def reload(session: aiohttp.ClientSession, warehouses: Warehouses) -> None:
     """Waits until a reload has filled the columns that the release had left empty."""
-    for kind, endpoint in warehouses.endpoints.items():
-        values = endpoint.get("values", {}) | {"since": "2020-01-01"}
-        tenant = {"name": "acme", "http": endpoint | RULES | {"values": values}}
-        await call(session, "UpdateTenants", destination=kind, tenants=[tenant])
+    await connect(session, warehouses, since="2020-01-01")
 
     def is_filled(kind: str) -> bool:
         with suppress(duckdb.Error, OSError):  # a file may be replaced while it is read
@@ -284,58 +284,12 @@ async def reload(session: aiohttp.ClientSession, warehouses: Warehouses) -> None
         await until(lambda kind=kind: asyncio.to_thread(is_filled, kind), f"{kind} is filled")
 
 
-# Loads the events 2 to 6 with a release's writer, and erases two users.
-ROLLED_BACK = """
-import sys
-from datetime import UTC, datetime
-from json import dumps
-from spillway.archive.events import Event, line_of, parse, time_text
-from spillway.contract.hashing import digest_of
-from spillway.warehouse.rows import Batch
-from spillway.warehouse.writers import parquet
-from spillway.warehouse.writers.interface import Connection
-
-writer = parquet.connect(Connection("parquet", "dir", "", None, sys.argv[1], "", {}))
-progress, batch = writer.progress, Batch(writer.tables, datetime.now(UTC))
-last_ms = progress.reloading_until_ms = progress.cursor[0]
-progress.cursor = last_ms + 1, 1, 6
-for n in range(2, 7):
-    call = {"type": "track", "event": ("Left", "Paid")[n % 2], "messageId": f"m{n}"}
-    event = Event(time_text(last_ms - 5 + n), 1, n, "acme", f"u{n}")
-    batch.add(parse(line_of(event, dumps(call | {"properties": {}}).encode())))
-writer.commit(batch, progress)
-erasures, after = {digest_of(b"acme", key).hex(): datetime.now(UTC) for key in (b"u0", b"u3")}, ""
-while after := writer.erase(erasures, after):
-    pass
-"""
-
-
-@pytest.mark.parametrize("previous", PARAMETERS[5:], indirect=True)
-def test_a_release_continues_parquet_files_that_were_merged_or_have_grown(
-    previous: Release, tmp_path: Path
-) -> None:
-    """An operator may roll back a loader. The release reloads the files, and erases from them."""
-    folder = Folder(tmp_path, FIRST_LAYOUT)
-    names = "회원 가입", "회원 가입", "Left", "Paid", "Left", "Paid"
-    for number, name in enumerate(names):
-        folder.connection.values["file_mode"] = "merge" if number >= 3 else ""
-        folder.load(archived(number, track(number, name), f"u{number}"))
-    assert len(folder.files("tracks")) == 2
-
-    command = sys.executable, "-c", ROLLED_BACK, str(tmp_path)
-    subprocess.run(command, env=os.environ | previous.env, check=True)
-    folder.load(archived(7, track(7)))
-    assert folder.select("id", "tracks") == [(f"m{n}",) for n in (1, 2, 4, 5, 6, 7)]
-    assert folder.select("id") == [("m5",), ("m7",)]
-    assert folder.select("id", "회원_가입") == [("m1",)]
-
-
-def check_tables(warehouses: Warehouses, kind: str, old_rows: Rows, previous: Release) -> None:
+def check_tables(warehouses: Warehouses, kind: str, old_rows: Rows, known: Known) -> None:
     rows = warehouses.rows(kind, "paid")
     assert [row for row in filled(rows, "ada", "bob") if row["total"] == 1] == old_rows, kind
     check_hidden(filled(rows, "bob"))
     # Queries read the column by the name that the release gave it.
-    given, other = ("gr_e", "größe") if previous.version == "0.7.0" else ("größe", "gr_e")
+    given, other = ("gr_e", "größe") if known.version == "0.7.0" else ("größe", "gr_e")
     assert all(row[given] == row["total"] and other not in row for row in rows), kind
     for user in warehouses.rows(kind, "users"):
         assert user["last"] == 4, kind
