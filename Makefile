@@ -33,7 +33,7 @@ test: dev  ## run the quick tests, in about 4 minutes (ARGS="-k name" to choose;
 	@$(PYTEST) --tier=quick $(STAGES:%=--stage=%) $(ARGS)
 
 ##@ Change the code
-.PHONY: venv dev format lint generate docs native bridge catalog screenshots lock clean protos go-code client-code cli-page settings-page policies
+.PHONY: venv dev format lint generate docs native bridge catalog screenshots lock clean
 
 venv:
 	@scripts/bootstrap.sh run
@@ -75,9 +75,6 @@ generate: dev  ## write all generated code and pages: from protos/, the tables o
 	@$(PY) scripts/settings_page.py
 	@$(PY) scripts/observability.py
 	@$(PY) scripts/helm_values.py
-
-# Earlier releases had a target for each generator.
-protos go-code client-code cli-page settings-page policies: generate
 
 docs: build/docs-tools/made  ## build the documentation site in build/site; a broken link or a page missing from docs/README.md fails
 	@build/docs-tools/bin/python scripts/docs_site/build_site.py

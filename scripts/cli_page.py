@@ -40,11 +40,9 @@ TAKE_SETTINGS = ("serve", "dev", "config", "restore")  # settings.md lists those
 INCOMPLETE = "Exit code 4 if some shards did not respond."  # the table of exit codes says it once
 STORES_CONNECTION = ("context", "add")
 OBVIOUS_WORDS = 3  # an argument's help of this length only repeats its name
-# `tenant limits --age-max` is not the policy's `age_max`.
-PARTS = {"Limit": "limit.", "Retention": "retention."}
 FIELD_KEYS = {
-    (field.name, field.help.replace("`", "")): PARTS.get(kind, "") + field.name
-    for kind, fields in FIELDS.items()
+    (field.name, field.help.replace("`", "")): field.name
+    for fields in FIELDS.values()
     for field in fields
     if field.option
 }

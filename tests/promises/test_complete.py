@@ -36,12 +36,11 @@ NO_WAY = {
     ],
     "It changes when a queued message leaves, and not how.": [
         *("call: RetryStuckQueues", "call: DeadLetterStuckQueues"),
-        *(f"command: {name}" for name in ("pause", "resume", "park", "unpark", "retry", "purge")),
+        *(f"command: {name}" for name in ("pause", "resume", "retry", "purge")),
     ],
     "It sends a sample, and no event of a customer.": ["call: SendTestEvent"],
     "It concerns settings, counts or erasures.": [
         *("call: CreatePortalLink", "call: SwapLoginState", "command: config"),
-        "command: gates",
         *("call: SummarizeDeadLetters", "call: ListErasures", "call: ListEventNames"),
         *("web: forms.apply_destination", "web: segment.settings"),
     ],
@@ -59,7 +58,7 @@ def ways_of_the_product():
         inspect.getsource(application),
     )
     (sources,) = (one.choices for one in importer.parser()._actions if one.dest == "source")
-    commands = ("Run Spillway", "Send and receive", "Control deliveries", "Older names")
+    commands = ("Run Spillway", "Send and receive", "Control deliveries")
     return {
         *(f"warehouse: {kind}" for kind in KINDS),
         *(f"call: {name}" for name in _calls_that_move_events()),

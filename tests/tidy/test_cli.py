@@ -14,7 +14,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from spillway.cli.command_table import COMMANDS, COMMON, HEADINGS, REPLACED, overview
+from spillway.cli.command_table import COMMANDS, COMMON, HEADINGS, overview
 
 from tests.scripts import load
 
@@ -128,32 +128,26 @@ def test_the_help_shows_few_commands_and_the_rest_on_request(command_line: Any) 
 
     common = [name for names in COMMON.values() for name in names]
     assert len(common) <= 16 and {"write-key", "usage", "explain"} <= set(common)
-    assert listed("--help-all") == [name for name in COMMANDS if name not in REPLACED]
+    assert listed("--help-all") == list(COMMANDS)
     assert listed("--help") == listed() == common
     assert "--help-all" in command_line("--help")[1].split("dead-letter")[-1]
-    assert all(name in command_line("--help-all")[1] for name in REPLACED)
     page = (ROOT / "docs/reference/cli.md").read_text()
     assert re.findall(r"\]\(#([a-z-]+)\)", page)[: len(common)] == common
     assert "purge" not in overview("spillway", everything=False)
     assert "purge" in overview("spillway", everything=True)
 
 
-@pytest.mark.parametrize(
-    ("typed", "offered"),
-    [("pur", "purge"), ("gat", "gates"), ("unp", "unpark"), ("tenant unp", "unpark")],
-)
 def test_commands_that_the_help_leaves_out_are_still_offered(
-    command_line: Any, monkeypatch: pytest.MonkeyPatch, typed: str, offered: str
+    command_line: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They have their own help, and are suggested after a typo and by shell completion."""
-    *group, _ = typed.split()
-    assert not re.search(rf"^  {offered} ", command_line(*group, "--help")[1], re.M)
-    assert command_line(*group, offered, "--help")[0] == 0
-    assert f"'{offered}'" in command_line(*group, offered + "x")[2]
+    assert not re.search(r"^  purge ", command_line("--help")[1], re.M)
+    assert command_line("purge", "--help")[0] == 0
+    assert "'purge'" in command_line("purgex")[2]
     monkeypatch.setenv("_SPILLWAY_COMPLETE", "complete_bash")
-    monkeypatch.setenv("COMP_WORDS", f"spillway {typed}")
-    monkeypatch.setenv("COMP_CWORD", str(len(typed.split())))
-    assert command_line()[1].split() == [offered]
+    monkeypatch.setenv("COMP_WORDS", "spillway pur")
+    monkeypatch.setenv("COMP_CWORD", "1")
+    assert command_line()[1].split() == ["purge"]
 
 
 def test_the_help_teaches_one_way_and_one_word(script: ModuleType, command_line: Any) -> None:
@@ -162,7 +156,7 @@ def test_the_help_teaches_one_way_and_one_word(script: ModuleType, command_line:
     helps = {
         leaf.path: " ".join(command_line(*leaf.path, "--help")[1].split())
         for leaf in script.leaves()
-        if leaf.path[0] not in script.PLUGINS and leaf.path[-1] not in REPLACED
+        if leaf.path[0] not in script.PLUGINS
     }
     assert "`spillway write-key create`" in helps["token", "create"].replace("- ", "-")
     assert "diagnose" in helps["counts",] and "`spillway usage`" in helps["counts",]
@@ -245,7 +239,7 @@ def test_help_and_completion_load_little(what: str, env: dict[str, str], tmp_pat
     code = (
         "import atexit, sys\n"
         f"def told(): print(*sorted({HEAVY!r} & set(sys.modules)), file=sys.stderr)\n"
-        f"atexit.register(told)\nfrom spillway.client import cli\n{what}\n"
+        f"atexit.register(told)\nfrom spillway.cli import main as cli\n{what}\n"
     )
     done = subprocess.run(
         [sys.executable, "-c", code],

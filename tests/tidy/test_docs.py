@@ -369,7 +369,7 @@ def test_a_command_that_does_not_exist_is_found_out() -> None:
         "spillway explain billing --nothing",
         "spillway serve --nothing 1",
         "spillway cluster drain",
-        "spillway park billing --for 10parsecs",
+        "spillway pause billing --for 10parsecs",
     ):
         with pytest.raises((Exception, SystemExit)) as caught:
             check_command(line)

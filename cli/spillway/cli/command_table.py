@@ -27,9 +27,6 @@ COMMON = {
     "Serve customers": ("write-key", "token", "usage"),
     "Find and fix problems": ("check", "explain", "deliveries", "dead-letter"),
 }
-# Released commands that keep working, and what to type instead of each.
-REPLACED = {"gates": "breakers", "park": "pause --for", "unpark": "resume --early"}
-OLDER_NAMES = "Older names"  # the heading of REPLACED
 HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its module in `commands`
     "Run Spillway": {
         **dict.fromkeys(
@@ -63,7 +60,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "retry": "stuck",
         "replay": "past_deliveries",
         "purge": "operations",
-        "dead-letter": Group("dead_letters", ("deadletter", "dlq")),
+        "dead-letter": Group("dead_letters", ("dlq",)),
     },
     "Erase": {
         "erase": "erasure",
@@ -94,7 +91,6 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "bench": Group("bench.command"),
     },
     "Set up the command line": {"context": Group("contexts"), "completion": Group("completion")},
-    OLDER_NAMES: dict.fromkeys(REPLACED, "operations"),
 }
 COMMANDS = {name: home for commands in HEADINGS.values() for name, home in commands.items()}
 # Alias -> command.

@@ -14,13 +14,8 @@ its help.
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
-
-from spillway.client.moved import FORMER_PATHS
-
-sys.meta_path.insert(0, FORMER_PATHS)
 
 
 def __getattr__(name: str) -> Any:

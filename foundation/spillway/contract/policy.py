@@ -83,7 +83,7 @@ class Field(NamedTuple):
     proto: str = ""
     # The table of docs/reference/policies.md that has it; "": the table of its class.
     topic: str = ""
-    option: str = ""  # its option of `destination apply` or `tenant limits`; "": it has none
+    option: str = ""  # its option of `destination apply`; "": it has none
     level: int = 1  # feature level from which it may be stored; see docs/internals/formats.md
     help: str = ""  # what it makes the broker do, for the docs and for the help of commands
     choices: tuple[str, ...] = ()
@@ -157,13 +157,11 @@ FIELDS = named(
                 NUMBER,
                 least=0.01,
                 most=1_000_000,
-                option="--rate",
                 help="Rate limit: deliver at most this many messages per second, on average",
             ),
             Field(
                 "burst",
                 COUNT,
-                option="--burst",
                 help=(
                     "How many messages the rate limit allows at once after an idle period. "
                     "Defaults to one second's worth"
@@ -172,7 +170,6 @@ FIELDS = named(
             Field(
                 "leases_max",
                 COUNT,
-                option="--leases-max",
                 help="Concurrency limit: allow at most this many leases at a time",
             ),
         ),
@@ -181,7 +178,6 @@ FIELDS = named(
                 "bytes_max",
                 BYTES,
                 most=BYTES_MAX,
-                option="--bytes-max",
                 help=(
                     "Maximum size of the backlog, and of dead letters unless they have their own "
                     "quota. At this size, new messages are "
@@ -193,7 +189,6 @@ FIELDS = named(
                 SECONDS,
                 least=1,
                 most=AGE_SECONDS_MAX,
-                option="--age-max",
                 help=(
                     "Reject a tenant's new messages while its oldest queued message is older than "
                     "this"
@@ -207,7 +202,6 @@ FIELDS = named(
                 least=0.01,
                 most=100,
                 default=1.0,
-                option="--weight",
                 help=(
                     "The tenant's share of the destination's deliveries, relative to other tenants"
                 ),

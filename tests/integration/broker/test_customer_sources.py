@@ -144,7 +144,7 @@ def test_a_new_source_escapes_neither_limits_nor_a_suspension(hub):
 
     for stop, end in (
         (("pause", "internal", "capped"), ("resume", "internal", "capped")),
-        (("park", "crm", "capped"), ("unpark", "crm", "capped")),
+        (("pause", "crm", "capped", "--for", "10m"), ("resume", "crm", "capped", "--early")),
     ):
         hub.run(*stop)
         assert "paused" in add(hub, link, "capped", "dev")

@@ -573,7 +573,7 @@ def test_commands_with_a_token_for_one_tenant(
         ["queues", "crm"],
         ["stuck", "crm"],
         ["dead-letter", "list", "crm"],
-        ["gates", "crm"],
+        ["breakers", "crm"],
         ["destination", "list"],
         ["explain", "crm", "acme"],
     ):

@@ -189,7 +189,7 @@ def test_refusals_name_file_and_key(run: Run, tmp_path: Path) -> None:
     assert (
         run("route", "show", "s")[0]
         == run("destination", "show", "d")[0]
-        == run("gates", "d")[0]
+        == run("breakers", "d")[0]
         == 3
     )
     code, _, err = run("destination", "apply", "d", "--lease-seconds", "13h")
@@ -219,11 +219,11 @@ def test_a_destination_of_a_typing_error_is_removed(run: Run) -> None:
 
 
 def test_deliveries_are_paused_and_parked(run: Run, node: str) -> None:
-    """`gates` and `explain` report a pause and a parking. Messages can still be produced meanwhile,
-    and are delivered as soon as the gates open."""
+    """`breakers` and `explain` report a pause and a timed pause. Messages can still be produced
+    meanwhile, and are delivered as soon as the pauses end."""
     assert run("produce", "d", "--tenant", "acme", "--key", "k", stdin="one\n")[0] == 0
     assert run("pause", "d", "--reason", "maintenance")[0] == 0
-    assert run("park", "d", "acme", "--for", "1h")[0] == 0
+    assert run("pause", "d", "acme", "--for", "1h")[0] == 0
     with sync.Client(node) as client:
         gates = client.admin.list_gates("d")
         assert [(g.tenant, g.cause, g.reason) for g in gates] == [
@@ -234,12 +234,12 @@ def test_deliveries_are_paused_and_parked(run: Run, node: str) -> None:
         told = client.admin.explain("d", "acme", "k")
         assert told.cause in (StallCause.PAUSED, StallCause.PARKED) and told.messages == 1
     assert run("consume", "d", "--idle", "0.5s")[1] == ""
-    assert "maintenance" in run("gates", "d")[1] and "paused" in run("explain", "d")[1]
+    assert "maintenance" in run("breakers", "d")[1] and "paused" in run("explain", "d")[1]
     assert run("resume", "d")[0] == 0
     assert run("consume", "d", "--idle", "0.5s")[1] == ""
-    assert run("unpark", "d", "acme")[0] == 0
+    assert run("resume", "d", "acme", "--early")[0] == 0
     assert run("consume", "d", "-n", "1", "--idle", "10s")[1] == "one\n"
-    assert done(run("gates", "d", "-o", "json")) == []
+    assert done(run("breakers", "d", "-o", "json")) == []
     assert done(run("explain", "d", "-o", "json"))["cause"] == "empty"
 
 

@@ -18,7 +18,7 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
-from spillway.client import Client, sync
+from spillway.client import Client, DeliveryPolicy, Destination, Limit, TenantPolicy, sync
 
 from testkit.ports import free_ports
 from tests.golden import golden
@@ -132,15 +132,15 @@ def test_tenants_are_listed_with_backlog_gate_and_limits(run: Run, node: str) ->
     """Tenants with the most messages come first. Tenants without messages are listed, too, if they
     have a gate or a policy."""
     fill(node, "d1", {"acme": 3, "beta": 1, "": 2})
-    assert run("tenant", "park", "d1", "beta", "--for", "1h", "--reason", "loud")[:2] == (
+    assert run("tenant", "pause", "d1", "beta", "--for", "1h", "--reason", "loud")[:2] == (
         0,
-        "parked 'd1', tenant 'beta' for 3600 s\n",
+        "paused 'd1', tenant 'beta' for 3600 s\n",
     )
     assert run("tenant", "pause", "d1", "idle")[0] == 0
-    assert done(
-        run("tenant", "limits", "d1", "acme", "--rate", "5.5", "--leases-max", "2", "-o", "json")
-    )["policy"]["limit"] == {"messages_per_second": 5.5, "burst": None, "leases_max": 2}
-    assert run("tenant", "limits", "d1", "rich", "--unlimited", "--dry-run")[0] == 0
+    limit = Limit(messages_per_second=5.5, leases_max=2)
+    with sync.Client(node) as client:
+        policy = DeliveryPolicy(tenants={"acme": TenantPolicy(limit=limit)})
+        client.admin.update_destination(Destination("d1", policy))
     found = done(run("tenant", "list", "d1", "-o", "json"))
     assert found["shards_missing"] == []
     assert [(one["tenant"], one["messages"]) for one in found["tenants"]] == [
@@ -171,8 +171,7 @@ def test_tenants_are_listed_with_backlog_gate_and_limits(run: Run, node: str) ->
 
 
 def test_a_tenant_is_shown_with_the_reason_why_it_waits(run: Run, node: str) -> None:
-    """`tenant show` says why a tenant's messages wait. `tenant resume` and `tenant unpark` let them
-    go on."""
+    """`tenant show` says why a tenant's messages wait. `tenant resume` lets them go on."""
     fill(node, "d2", {"acme": 2})
     assert run("tenant", "pause", "d2", "acme", "--reason", "audit")[0] == 0
     found = done(run("tenant", "show", "d2", "acme", "-o", "json"))
@@ -184,53 +183,14 @@ def test_a_tenant_is_shown_with_the_reason_why_it_waits(run: Run, node: str) -> 
     )
     assert "audit" in found["explanation"] and "audit" in run("tenant", "show", "d2", "acme")[1]
     assert run("tenant", "resume", "d2", "acme")[:2] == (0, "resumed 'd2', tenant 'acme'\n")
-    assert run("tenant", "park", "d2", "acme")[0] == 0
-    assert done(run("tenant", "unpark", "d2", "acme", "-o", "json")) == {
+    assert run("tenant", "pause", "d2", "acme", "--for", "10m")[0] == 0
+    assert done(run("tenant", "resume", "d2", "acme", "--early", "-o", "json")) == {
         "destination": "d2",
         "tenant": "acme",
-        "state": "unparked",
+        "state": "resumed",
     }
     assert done(run("tenant", "show", "d2", "acme", "-o", "json"))["gate"] is None
     assert run("consume", "d2", "-n", "2", "--idle", "20s")[1] == "0\n1\n"
-
-
-def test_limits_of_a_tenant_change_one_by_one(run: Run, node: str) -> None:
-    """`tenant limits` changes only the limits that it is given. The tenant's other limits and the
-    destination's policy stay."""
-    assert run("destination", "apply", "d3", "--lease-seconds", "7")[0] == 0
-    code, out, _ = run("tenant", "limits", "d3", "acme")
-    assert code == 0 and "default limits" in golden(out)
-    assert run("tenant", "limits", "d3", "acme", "--weight", "2")[0] == 0
-    assert run("tenant", "limits", "d3", "acme", "--bytes-max", "10MiB", "--age-max", "1h")[0] == 0
-    changed = done(
-        run("tenant", "limits", "d3", "acme", "--burst", "9", "--rate", "3", "-o", "json")
-    )["policy"]
-    assert changed == {
-        "weight": 2.0,
-        "limit": {"messages_per_second": 3.0, "burst": 9, "leases_max": None},
-        "retention": {"bytes_max": 10 << 20, "age_max": 3600.0},
-    }
-    assert (
-        done(run("tenant", "limits", "d3", "beta", "--unlimited", "-o", "json"))["policy"]["limit"][
-            "messages_per_second"
-        ]
-        is None
-    )
-    out = run("tenant", "limits", "d3", "acme")[1]
-    assert re.search(r"limit.leases_max +unlimited", out) and re.search(
-        r"retention.bytes_max +10485760", out
-    )
-    shown = done(run("destination", "show", "d3", "-o", "json"))["policy"]
-    assert shown["lease_seconds"] == 7.0 and set(shown["tenants"]) == {"acme", "beta"}
-    assert done(run("tenant", "limits", "d3", "acme", "--clear", "-o", "json"))["policy"] is None
-    assert set(done(run("destination", "show", "d3", "-o", "json"))["policy"]["tenants"]) == {
-        "beta"
-    }
-    assert run("tenant", "limits", "d3", "acme", "--clear", "--weight", "1")[0] == 2
-    code, _, err = run("tenant", "limits", "d3", "acme", "--weight", "1000")
-    assert code == 2 and "weight" in err
-    assert run("tenant", "limits", "d3", "acme", "--bytes-max", "much")[0] == 2
-    assert run("tenant", "limits", "nowhere", "acme", "--weight", "1")[0] == 3
 
 
 # Looking
@@ -242,7 +202,7 @@ def test_top_shows_destinations_worst_first(run: Run, node: str) -> None:
     fill(node, "top.old", {"acme": 1})
     fill(node, "top.big", {"acme": 5, "beta": 2})
     assert run("destination", "apply", "top.empty")[0] == 0
-    assert run("park", "top.old", "--for", "1h")[0] == 0
+    assert run("pause", "top.old", "--for", "1h")[0] == 0
 
     def names(*options: str) -> list[str]:
         found = done(run("top", "--filter", "top.*", "--interval", "200ms", "-o", "json", *options))
@@ -811,7 +771,7 @@ def test_exit_codes_are_as_the_page_says(run: Run, node: str, tmp_path: Path) ->
         ("nonsense",),
         ("status", "--what"),
         ("tenant",),
-        ("park", "codes", "--for", "soon"),
+        ("pause", "codes", "--for", "soon"),
         ("peek", "codes", "t", "k", "-n", "0"),
         ("status", "--context", "none"),
     ):

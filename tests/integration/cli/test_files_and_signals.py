@@ -152,7 +152,6 @@ def test_a_dry_run_of_options_is_checked(run: Run) -> None:
     assert code == 0 and "--allow-private" in err and run("destination", "show", "options")[0] == 3
     assert out.startswith("options: would be created\n") and "http.url: none -> " in out
     assert run("destination", "apply", "options")[1] == "options: created\n"
-    assert run("tenant", "limits", "options", "acme", "--burst", "5", "--dry-run")[0] == 2
 
 
 def test_apply_prints_only_what_changed(run: Run) -> None:
@@ -177,8 +176,7 @@ def test_a_timed_pause_ends_early_only_on_request(run: Run) -> None:
         code, _, err = run(*group, "resume", "timed", "acme")
         assert code == 0 and "stays paused until" in err and "--early" in err
         assert run("resume", "timed")[2] == "", "the destination itself has no timed pause"
-        listed = run("breakers", "timed", "-o", "json")
-        assert listed == run("gates", "timed", "-o", "json") and '"parked"' in listed[1]
+        assert '"parked"' in run("breakers", "timed", "-o", "json")[1]
         for table in (run("breakers", "timed"), run("tenant", "show", "timed", "acme")):
             assert "paused" in table[1] and "park" not in table[1] and "gate" not in table[1]
         assert run(*group, "resume", "timed", "acme", "--early")[::2] == (0, "")

@@ -154,9 +154,9 @@ def test_a_pasted_remedy_concerns_its_own_queue(run, node, tmp_path, destination
     "words",
     [
         "pause",
-        "park",
+        "pause --for 10m",
         "resume",
-        "unpark",
+        "resume --early",
         "retry",
         "replay --yes",
         "purge --yes",
@@ -180,7 +180,7 @@ def test_an_empty_argument_never_selects_everything(run, node, words):
                     "dead": message.reject,
                     "stuck": partial(message.retry, 3600),
                 }[message.key]()
-        if words in ("resume", "unpark"):
+        if words.startswith("resume"):
             admin.pause(name) if words == "resume" else admin.park(name, seconds=600)
         admin.update_destination(
             Destination(

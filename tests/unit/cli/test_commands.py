@@ -67,22 +67,22 @@ def asked(state: AdminState, kind: type) -> list[Any]:
 
 
 def test_gates_are_closed_opened_and_listed(run: Run, state: AdminState) -> None:
-    """A destination or a tenant can be paused, or parked for a time, and `gates` lists both with
+    """A destination or a tenant can be paused, also for a time, and `breakers` lists both with
     their reasons."""
-    code, out, _ = run("gates", "d")
+    code, out, _ = run("breakers", "d")
     assert code == 0 and "no circuit breaker is open" in golden(out)
     assert run("pause", "d", "--reason", "maintenance")[:2] == (0, "paused 'd'\n")
-    code, out, _ = run("park", "d", "acme", "--for", "1h30m", "--reason", "loud")
+    code, out, _ = run("pause", "d", "acme", "--for", "1h30m", "--reason", "loud")
     assert code == 0 and "for 5400 s" in golden(out)
-    assert run("park", "d", "")[0] == 0
+    assert run("pause", "d", "", "--for", "10m")[0] == 0
     assert [
         (c.HasField("tenant"), c.tenant, c.duration.seconds)
         for c in asked(state, pb.ParkDeliveryRequest)
     ] == [(True, "acme", 5400), (True, "", 600)]
-    code, out, _ = run("gates", "d")
+    code, out, _ = run("breakers", "d")
     assert code == 0 and "(all)" in out and "maintenance" in out and "acme" in out
-    assert out.count("paused") == 3 and run("breakers", "d")[1] == out
-    listed = json.loads(run("gates", "d", "-o", "json")[1])
+    assert out.count("paused") == 3
+    listed = json.loads(run("breakers", "d", "-o", "json")[1])
     assert {(g["tenant"], g["cause"]) for g in listed} == {
         (None, "paused"),
         ("acme", "parked"),
@@ -93,9 +93,9 @@ def test_gates_are_closed_opened_and_listed(run: Run, state: AdminState) -> None
         "tenant": None,
         "state": "resumed",
     }
-    assert run("unpark", "d", "acme")[0] == 0 and run("unpark", "d", "")[0] == 0
+    assert all(run("resume", "d", tenant, "--early")[0] == 0 for tenant in ("acme", ""))
     assert not state.gates
-    code, _, err = run("park", "d", "--for", "soon")
+    code, _, err = run("pause", "d", "--for", "soon")
     assert code == 2 and "--for" in err and "'soon' is not a duration" in err
 
 
@@ -121,13 +121,13 @@ def test_explain_prints_the_sentence(run: Run, state: AdminState) -> None:
         "slots_full": False,
         "hold": None,
     }
-    state.explanation.remedy = "spillway unpark d"
+    state.explanation.remedy = "spillway resume d --early"
     state.explanation.last_failure.CopyFrom(
         pb.Failure(fail_time=STAMP, outcome=4, reason="HTTP 503")
     )
     state.explanation.problems.add(what="the disk is full", remedy="free some")
     out = run("explain", "d")[1].splitlines()
-    assert out[:2] == ["It is parked.", "  do:  spillway unpark d"] and out[2].startswith(
+    assert out[:2] == ["It is parked.", "  do:  spillway resume d --early"] and out[2].startswith(
         "last failure: down "
     )
     assert out[2].endswith(" ago: HTTP 503") and out[3:] == [
@@ -263,7 +263,7 @@ def test_no_text_of_users_steers_the_terminal(run: Run, state: AdminState) -> No
     for command in (
         ("destination", "list"),
         ("destination", "show", name),
-        ("gates", name),
+        ("breakers", name),
         ("explain", name),
         ("stuck", name),
         ("dead-letter", "list", name),

@@ -1,5 +1,5 @@
 """Commands with which operators stop, start and explain deliveries: breakers, pause, resume,
-explain and purge, and the older names gates, park and unpark.
+explain and purge.
 
 The cluster stores a pause without an end and a timed pause separately, and has a pair of calls for
 each: `pause` and `resume`, and `park` and `unpark`. The client calls any pause or open circuit
@@ -38,14 +38,15 @@ from spillway.system.program import as_called, program
 if TYPE_CHECKING:
     from spillway.client import Admin, Explanation, Purged
 
-_FOR = typer.Option(
-    "--for",
-    parser=seconds,
-    metavar="DURATION",
-    help="Resume automatically after this long, such as 1h30m; up to 7d.",
-)
-PauseFor = Annotated[float | None, _FOR]
-ParkFor = Annotated[float, _FOR]
+PauseFor = Annotated[
+    float | None,
+    typer.Option(
+        "--for",
+        parser=seconds,
+        metavar="DURATION",
+        help="Resume automatically after this long, such as 1h30m; up to 7d.",
+    ),
+]
 Reason = Annotated[str, typer.Option(help="Reason, shown to operators; up to 1024 bytes.")]
 Early = Annotated[
     bool,
@@ -263,49 +264,3 @@ async def purge(
             queues=found.queues,
             dry_run=dry_run,
         )
-
-
-@command(app, examples=("spillway gates billing",))
-async def gates(admin: Admin, destination: DestinationName, output: Format = Output.TABLE) -> None:
-    """The older name of `breakers`."""
-    await breakers(admin, destination, output)
-
-
-@command(app, examples=("spillway park billing acme --for 10m --reason 'too loud'",))
-async def park(
-    admin: Admin,
-    destination: DestinationName,
-    tenant: TenantName = None,
-    duration: ParkFor = 600.0,
-    reason: Reason = "",
-    output: Format = Output.TABLE,
-) -> None:
-    """The older name of `pause --for`."""
-    await admin.park(destination, tenant, seconds=duration, reason=reason)
-    print_done(
-        f"parked {subject(destination, tenant)} for {duration:g} s",
-        output,
-        destination=destination,
-        tenant=tenant,
-        state="parked",
-        seconds=duration,
-    )
-
-
-@command(app, examples=("spillway unpark billing acme",))
-async def unpark(
-    admin: Admin,
-    destination: DestinationName,
-    tenant: TenantName = None,
-    output: Format = Output.TABLE,
-) -> None:
-    """Ends a timed pause, and resets the circuit breaker. Prefer `resume --early`, which also ends
-    a pause that has no end."""
-    await admin.unpark(destination, tenant)
-    print_done(
-        f"unparked {subject(destination, tenant)}",
-        output,
-        destination=destination,
-        tenant=tenant,
-        state="unparked",
-    )

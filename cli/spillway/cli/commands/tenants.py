@@ -1,4 +1,4 @@
-"""Defines the commands of `spillway tenant` that find, show, limit and pause tenants.
+"""Defines the commands of `spillway tenant` that find, show and pause tenants.
 
 `list` and `show` join several admin calls, for a tenant's backlog, pause or circuit breaker, policy
 and settings. A tenant's policy is its entry in the destination's policy. Its settings are stored
@@ -17,16 +17,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from spillway.cli.commands import operations, tenant_disconnect, tenant_settings
-from spillway.cli.commands.dry_run import Validator
 from spillway.cli.commands.tenant_settings import DestinationOrRoute
-from spillway.cli.frame.headings import WithoutOlderNames
-from spillway.cli.frame.running import admin_of, command
-from spillway.cli.options.policy_fields import FIELD_OPTIONS, FieldValues, policy_options
+from spillway.cli.frame.running import command
 from spillway.cli.options.shared import (
-    CONNECTION_OPTIONS,
-    Connection,
     DestinationName,
-    DryRun,
     Format,
     Output,
 )
@@ -38,7 +32,7 @@ from spillway.cli.output.formatting import (
     subject,
     when,
 )
-from spillway.cli.output.json_values import flat, masked, plain
+from spillway.cli.output.json_values import masked, plain
 from spillway.cli.output.long_lists import LeftOut, listed
 from spillway.cli.output.printing import print_json, print_list, print_one, remark, say
 from spillway.cli.output.tables import print_table
@@ -56,9 +50,7 @@ if TYPE_CHECKING:
     from spillway.client import Tenant as Settings
 
 app = typer.Typer(
-    cls=WithoutOlderNames,
-    no_args_is_help=True,
-    help="Configures, shows and pauses the tenants of a destination.",
+    no_args_is_help=True, help="Configures, shows and pauses the tenants of a destination."
 )
 app.registered_commands += tenant_settings.app.registered_commands
 app.registered_commands += tenant_disconnect.app.registered_commands
@@ -66,8 +58,6 @@ Tenant = Annotated[
     str, typer.Argument(help="The tenant; '' is the unnamed tenant.", metavar="TENANT")
 ]
 SETTINGS_SECONDS = 5.0  # a list is useful without settings, so it does not wait long for them
-# How often a change is tried while somebody else keeps changing the destination.
-CONFLICTS_MAX = 5
 
 
 @command(
@@ -469,130 +459,6 @@ def _describe_standing(standing: TenantDestination) -> str:
     return ", ".join(filter(states.get, states))
 
 
-@command(
-    app,
-    "limits",
-    examples=("spillway tenant limits billing acme", "spillway tenant limits billing acme --clear"),
-)
-@policy_options(limit="Limit", retention="Retention", own="TenantPolicy")
-async def limits(
-    destination: DestinationName,
-    tenant: Tenant,
-    limit: FieldValues = FIELD_OPTIONS,
-    retention: FieldValues = FIELD_OPTIONS,
-    own: FieldValues = FIELD_OPTIONS,
-    unlimited: Annotated[
-        bool,
-        typer.Option(
-            "--unlimited",
-            help=(
-                "Remove all of the tenant's limits, including the destination's per-tenant "
-                "defaults."
-            ),
-        ),
-    ] = False,
-    clear: Annotated[
-        bool, typer.Option("--clear", help="Revert to the destination's per-tenant defaults.")
-    ] = False,
-    dry_run: DryRun = False,
-    output: Format = Output.TABLE,
-    connection: Connection = CONNECTION_OPTIONS,
-) -> None:
-    """Shows or changes a tenant's limits. They are stored in the destination's policy, and those
-    that you omit keep their current values.
-
-    This is the older way to limit a tenant. Prefer `tenant apply`, whose settings take
-    precedence."""
-    from spillway.client import Limit, Retention
-    from spillway.client import TenantPolicy as Policy
-
-    changes_given = (bool(limit or retention or own), unlimited, clear)
-    if sum(changes_given) > 1:
-        raise typer.BadParameter(
-            "give only one of: limit options, --unlimited or --clear",
-            param_hint="--unlimited" if unlimited else "--clear",
-        )
-
-    def changed(old: TenantPolicy | None) -> TenantPolicy | None:
-        if clear:
-            return None
-        if unlimited:
-            return dataclasses.replace(old or Policy(), limit=Limit(), retention=Retention())
-        new = dataclasses.replace(old or Policy(), **own)
-        if limit:
-            new = dataclasses.replace(new, limit=dataclasses.replace(new.limit or Limit(), **limit))
-        if retention:
-            new = dataclasses.replace(
-                new, retention=dataclasses.replace(new.retention or Retention(), **retention)
-            )
-        return new
-
-    async with admin_of(connection) as admin:
-        if any(changes_given):
-            policy = await _change_policy(admin, destination, tenant, changed, dry_run)
-        else:
-            policy = (await admin.get_destination(destination)).policy.tenants.get(tenant)
-        _print_limits(destination, tenant, policy, output)
-        if (
-            settings := await _settings(admin, destination, tenant)
-        ) is not None and settings.policy is not None:
-            remark(
-                "spillway: warning: this tenant's settings from `tenant apply` override these "
-                "limits; `tenant show` displays both"
-            )
-
-
-async def _change_policy(
-    admin: Admin,
-    destination: str,
-    tenant: str,
-    changed: Callable[[TenantPolicy | None], TenantPolicy | None],
-    dry_run: bool,
-    attempt: int = 1,
-) -> TenantPolicy | None:
-    """Changes a tenant's entry in the destination's policy, and returns it."""
-    from spillway.client import Conflict
-
-    found = await admin.get_destination(destination)
-    tenants = dict(found.policy.tenants)
-    if (new := changed(tenants.pop(tenant, None))) is not None:
-        tenants[tenant] = new
-    wanted = dataclasses.replace(found, policy=dataclasses.replace(found.policy, tenants=tenants))
-    try:
-        stored = await (
-            Validator(admin).check(wanted) if dry_run else admin.update_destination(wanted)
-        )
-        return stored.policy.tenants.get(tenant)
-    except Conflict:
-        if attempt == CONFLICTS_MAX:
-            raise
-    return await _change_policy(admin, destination, tenant, changed, dry_run, attempt + 1)
-
-
-def _print_limits(
-    destination: str, tenant: str, policy: TenantPolicy | None, output: Output
-) -> None:
-    if output is Output.JSON:
-        print_json({"destination": destination, "tenant": tenant, "policy": plain(policy)})
-    elif policy is None:
-        say(f"{subject(destination, tenant)}: uses the destination's default limits")
-    else:
-        shown = plain(policy)
-        for part in ("limit", "retention"):
-            # If a whole part is missing, the destination's default applies. A value that is missing
-            # within a part is unlimited.
-            if shown[part] is not None:
-                shown[part] = {
-                    name: "unlimited" if value is None else value
-                    for name, value in shown[part].items()
-                    if name != "burst" or value is not None
-                }
-        print_table(
-            ("field", "value"),
-            [(name, value or "destination default") for name, value in flat(shown).items()],
-        )
-
-
 @command(app, "pause", examples=("spillway tenant pause billing acme --reason 'asked for it'",))
 async def pause(
     admin: Admin,
@@ -618,28 +484,6 @@ async def resume(
     """Resumes a tenant's paused deliveries. Succeeds even if the tenant was not paused. A timed
     pause goes on unless you give --early."""
     await operations.resume(admin, destination, tenant, early, output)
-
-
-@command(app, "park", examples=("spillway tenant park billing acme --for 10m",))
-async def park(
-    admin: Admin,
-    destination: DestinationName,
-    tenant: Tenant,
-    duration: operations.ParkFor = 600.0,
-    reason: operations.Reason = "",
-    output: Format = Output.TABLE,
-) -> None:
-    """The older name of `tenant pause --for`."""
-    await operations.park(admin, destination, tenant, duration, reason, output)
-
-
-@command(app, "unpark", examples=("spillway tenant unpark billing acme",))
-async def unpark(
-    admin: Admin, destination: DestinationName, tenant: Tenant, output: Format = Output.TABLE
-) -> None:
-    """Ends a tenant's timed pause, and resets its circuit breaker. Prefer `tenant resume --early`,
-    which also ends a pause that has no end."""
-    await operations.unpark(admin, destination, tenant, output)
 
 
 def _as_json(

@@ -11,15 +11,7 @@ from collections.abc import Iterable
 from copy import copy
 from typing import Any
 
-from spillway.cli.command_table import (
-    ALIASES,
-    COMMANDS,
-    COMMON,
-    HEADINGS,
-    HELP_ALL,
-    OLDER_NAMES,
-    REPLACED,
-)
+from spillway.cli.command_table import ALIASES, COMMANDS, COMMON, HEADINGS, HELP_ALL
 from typer.core import TyperGroup
 
 LISTS_ALL = "spillway.lists_all"  # set in the `meta` of Click's context by --help-all
@@ -54,15 +46,8 @@ class Program(TyperGroup):
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Writes a section for each heading. See click.Group."""
-        if not ctx.meta.get(LISTS_ALL):
-            for heading, common in COMMON.items():
-                _write_section(self, formatter, heading, common)
-            return
-        for heading, names in HEADINGS.items():
-            if heading != OLDER_NAMES:
-                _write_section(self, formatter, heading, names)
-        with formatter.section(OLDER_NAMES):
-            formatter.write_text(", ".join(f"{old} (now {new})" for old, new in REPLACED.items()))
+        for heading, names in (HEADINGS if ctx.meta.get(LISTS_ALL) else COMMON).items():
+            _write_section(self, formatter, heading, names)
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
         """Says where to read on. See click.Command."""
@@ -72,19 +57,6 @@ class Program(TyperGroup):
         else:
             formatter.write_text(f"There are more commands: `spillway {HELP_ALL}` lists them all.")
         formatter.write_text("`spillway COMMAND --help` shows options and examples.")
-
-
-class WithoutOlderNames(TyperGroup):
-    """A group of subcommands whose help leaves out those that have been replaced."""
-
-    def format_commands(self, ctx: Any, formatter: Any) -> None:
-        """Lists the current subcommands. See click.Group."""
-        names = [
-            name
-            for name, command in self.commands.items()
-            if not command.hidden and name not in REPLACED
-        ]
-        _write_section(self, formatter, "Commands", names)
 
 
 def _write_section(group: TyperGroup, formatter: Any, heading: str, names: Iterable[str]) -> None:

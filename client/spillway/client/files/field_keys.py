@@ -1,7 +1,7 @@
 """Lists the dotted keys of all settings of destinations and tenants, such as "http.batch.wait", and
 formats a setting's value as a person would type it, such as "5m".
 
-The keys come from the tables that declare the fields. `make policies` uses this module before it
+The keys come from the tables that declare the fields. `make generate` uses this module before it
 has generated a new field in the client's classes, so it must not import those.
 """
 
