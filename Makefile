@@ -47,7 +47,7 @@ format: dev  ## format the Python code and, with npm, the console's JavaScript a
 	@$(call prettier,--write)
 	@if [ -d bridge/node_modules ]; then $(IN_BRIDGE) npm run --silent format; fi
 
-lint: dev  ## check formatting, style, types, imports, names in comments and generated code, and that what the last release offers still works
+lint: dev  ## check formatting, style, types, imports, names in comments and generated code, and that the protocol still serves the last release's clients
 	@.venv/bin/ruff format --check .
 	@$(call prettier,--check)
 	@.venv/bin/ruff check .
@@ -59,7 +59,7 @@ lint: dev  ## check formatting, style, types, imports, names in comments and gen
 	@$(PY) scripts/sync_client.py --check
 	@$(PY) scripts/client_exports.py --check
 	@$(PY) scripts/terraform.py --check
-	@$(PY) scripts/released.py
+	@$(PY) scripts/released_protos.py
 	@if [ -d bridge/node_modules ]; then $(IN_BRIDGE) npm run --silent lint; else echo "The bridge is left out; install it with 'make bridge'."; fi
 
 # Later generators read what earlier ones write.
@@ -219,8 +219,8 @@ build/release-tools/made: requirements/release-tools.txt
 test-release: dev build/release-tools/made  ## install and run what `make release` has built; the chart and the provider need `make kube tofu`
 	@$(PY) -m pytest --no-skips --timeout 900 tests/release $(ARGS)
 
-released: dev  ## make this version the release that `make lint` checks against; run it when you release
-	@$(PY) scripts/released.py --write
+released: dev  ## record this version's recipes and the catalog's declarations; run it when you release
+	@$(PY) scripts/released_recipes.py
 
 rename:  ## set the names of the repository, image, Go module and provider (ARGS=https://github.com/acme/spillway, or ARGS=--help)
 	@python3 scripts/release/names.py $(ARGS)
