@@ -54,9 +54,6 @@ func newRun(lease *pb.LeasedRun, now time.Time) *run {
 	}
 	// By the leader's clock, which may be wrong, so this can only shorten the lease.
 	left := time.UnixMilli(int64(lease.ExpireUnixMs)).Sub(now)
-	if r.length == 0 { // nodes before 0.4.0 do not say
-		r.length = max(left, time.Second)
-	}
 	if r.deadline = now.Add(min(r.length, left)); left < r.length/2 {
 		r.deadline, r.doubtful, r.extend = now.Add(r.length), true, true
 	}

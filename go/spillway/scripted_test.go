@@ -1,6 +1,6 @@
 package spillway
 
-// These tests use a scripted node, for what a real one does only in older releases or in rare moments.
+// These tests use a scripted node, for what a real one does only in rare moments.
 
 import (
 	"context"
@@ -26,9 +26,7 @@ import (
 type scripted struct {
 	pb.UnimplementedQueueServiceServer
 	pb.UnimplementedAdminServiceServer
-	lease   time.Duration // the default is one hour
-	unsaid  bool          // no lease_ms, as before 0.4.0
-	refuses pb.Outcome
+	lease time.Duration // the default is one hour
 
 	mu      sync.Mutex
 	seen    []string
@@ -45,10 +43,7 @@ func (n *scripted) Lease(stream pb.QueueService_LeaseServer) error {
 	if length == 0 {
 		length = time.Hour
 	}
-	run := &pb.LeasedRun{Shard: 1, ExpireUnixMs: uint64(time.Now().Add(length).UnixMilli()), Messages: []*pb.LeasedMessage{{Sequence: 2}}}
-	if !n.unsaid {
-		run.LeaseMs = uint32(length.Milliseconds())
-	}
+	run := &pb.LeasedRun{Shard: 1, LeaseMs: uint32(length.Milliseconds()), ExpireUnixMs: uint64(time.Now().Add(length).UnixMilli()), Messages: []*pb.LeasedMessage{{Sequence: 2}}}
 	for err := stream.Send(&pb.LeaseResponse{Runs: []*pb.LeasedRun{run}}); err == nil; {
 		_, err = stream.Recv()
 	}
@@ -63,10 +58,8 @@ func (n *scripted) Ack(stream pb.QueueService_AckServer) error {
 		}
 		var response pb.AckResponse
 		n.mu.Lock()
-		for i, s := range request.Settlements {
-			if n.seen = append(n.seen, strings.TrimPrefix(s.Outcome.String(), "OUTCOME_")); s.Outcome == n.refuses {
-				response.Errors = append(response.Errors, &pb.ItemError{Index: uint32(i), Code: pb.ErrorCode_ERROR_CODE_INVALID_ARGUMENT})
-			}
+		for _, s := range request.Settlements {
+			n.seen = append(n.seen, strings.TrimPrefix(s.Outcome.String(), "OUTCOME_"))
 			if s.Outcome != pb.Outcome_OUTCOME_EXTEND {
 				n.stop()
 			}
@@ -121,14 +114,6 @@ func (n *scripted) expect(t *testing.T, want string, handler Handler, options ..
 }
 
 func succeed(context.Context, *Message) error { return nil }
-
-func TestANodeNeedNotSayHowLongALeaseLasts(t *testing.T) {
-	(&scripted{unsaid: true}).expect(t, "ACK", succeed)
-}
-
-func TestANodeThatKnowsNoSkipGetsAnAck(t *testing.T) {
-	(&scripted{refuses: pb.Outcome_OUTCOME_SKIP}).expect(t, "SKIP ACK", func(context.Context, *Message) error { return ErrSkip })
-}
 
 func TestAHandlerThatEndsItsGoroutineFailsItsAttempt(t *testing.T) {
 	(&scripted{}).expect(t, "RETRY", func(context.Context, *Message) error { runtime.Goexit(); return nil })

@@ -146,9 +146,6 @@ func (r *run) confirm(fates []fate, finished *[]settled) error {
 	for _, f := range fates {
 		if f.passing && time.Now().Before(r.deadline) {
 			return f.err
-		} else if r.steps[0].outcome == pb.Outcome_OUTCOME_SKIP && isInvalid(f.err) {
-			r.steps[0].outcome = pb.Outcome_OUTCOME_ACK // for nodes before 0.5.0
-			return nil
 		} else if f.err != nil {
 			r.halt(ErrLeaseLost)
 		}

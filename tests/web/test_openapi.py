@@ -346,33 +346,3 @@ def test_every_body_has_a_type_that_generators_know():
         assert kind == "application/json" or (
             content["schema"]["type"] == "string" and "default" not in operation["responses"]
         )
-
-
-def test_java_clients_of_0_4_get_only_the_fields_that_they_know(server):
-    """Also inside lists and maps. They refuse any other."""
-
-    def called(method, body, agent):
-        status, answer = server.request(f"/v1/admin/{method}", body, {"User-Agent": agent})
-        assert status == 200, answer
-        return answer
-
-    wanted = {
-        "name": "java",
-        "http": {"url": "https://a.example/", "batch": {}},
-        "policy": {"tenants": {"acme": {"weight": 2}}},
-    }
-    old = called("CreateDestination", {"destination": wanted}, "OpenAPI-Generator/0.4.0/java")[
-        "destination"
-    ]
-    new = called("GetDestination", {"name": "java"}, "OpenAPI-Generator/0.5.0/java")["destination"]
-    assert {"values", "compression"} <= new["http"].keys() - old[
-        "http"
-    ].keys() and "stores_rest" not in old["http"]["batch"]
-    assert (
-        old["http"]["url"] == "https://a.example/"
-        and old["policy"]["tenants"] == new["policy"]["tenants"]
-    )
-    listed = called("ListDestinations", {"page_size": 1000}, "OpenAPI-Generator/0.4.0/java")[
-        "destinations"
-    ]
-    assert next(one for one in listed if one["name"] == "java")["http"].keys() == old["http"].keys()

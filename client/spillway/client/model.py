@@ -274,7 +274,7 @@ class Attempt:
     sequence: int
     messages: int  # Number of messages in the request.
     failed: int  # Number of messages in the request that were not delivered.
-    tenant: str = ""  # Nodes before 0.5.0 leave it empty.
+    tenant: str = ""
     not_sent: bool = False  # True if no request was made, as for an event that its plan stops.
     sync: SyncCounts | None = None  # For the sync of a warehouse: what became of its events.
 

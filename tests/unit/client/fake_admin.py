@@ -43,7 +43,6 @@ class AdminState:
         self.queues: list[pb.WaitingQueue] = []
         self.deliveries: list[deliveries_pb2.Delivery] = []
         self.shards_missing: list[int] = []
-        self.old = False  # it does not know what came after version 0.3.0
         self.stats = pb.GetDestinationStatsResponse()
         # Of each stream in turn: what is sent, then its end; the last stands for all that come
         # later.
@@ -98,11 +97,16 @@ class FakeAdmin(rpc.AdminServiceServicer):
         self.admin.destinations[name] = request.destination
         return pb.UpdateDestinationResponse(destination=request.destination)
 
+    async def ValidateDefinitions(
+        self, request: pb.ValidateDefinitionsRequest, context: Any
+    ) -> pb.ValidateDefinitionsResponse:
+        """Passes everything, so that the call that stores a definition is the one to refuse it."""
+        count = len(request.destinations) + len(request.routes)
+        return pb.ValidateDefinitionsResponse(verdicts=[pb.DefinitionVerdict()] * count)
+
     async def UpdateDestinations(
         self, request: pb.UpdateDestinationsRequest, context: Any
     ) -> pb.UpdateDestinationsResponse:
-        if self.admin.old:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         out = pb.UpdateDestinationsResponse()
         for i, one in enumerate(request.requests):
             self._note(one)
@@ -130,13 +134,13 @@ class FakeAdmin(rpc.AdminServiceServicer):
             for name in request.other_names
             if name in self.admin.destinations
         ]
-        if request.allow_missing and not self.admin.old:
+        if request.allow_missing:
             return pb.GetDestinationResponse(
                 destination=self.admin.destinations.get(request.name), others=others, complete=True
             )
         return pb.GetDestinationResponse(
             destination=await self._find(request.name, context),
-            others=[] if self.admin.old else others,
+            others=others,
         )
 
     async def ListDestinations(
@@ -161,8 +165,6 @@ class FakeAdmin(rpc.AdminServiceServicer):
         self, request: pb.ListDestinationStatsRequest, context: Any
     ) -> pb.ListDestinationStatsResponse:
         self._note(request)
-        if self.admin.old:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         names = sorted(
             self.admin.destinations,
             key=lambda name: (-self.waiting(name) * (request.order > 1), name),
@@ -278,8 +280,6 @@ class FakeAdmin(rpc.AdminServiceServicer):
         self, request: pb.FindMessageRequest, context: Any
     ) -> pb.FindMessageResponse:
         self._note(request)
-        if self.admin.old:
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return self.admin.found
 
     async def PurgeMessages(

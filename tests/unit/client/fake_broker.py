@@ -476,6 +476,11 @@ class FakeNode(queue_rpc.QueueServiceServicer, cluster_rpc.ClusterServiceService
         await self.answers.wait()
         return cluster.GetTopologyResponse(topology=self.cluster.topology())
 
+    async def GetClusterStatus(
+        self, request: cluster.GetClusterStatusRequest, context: Any
+    ) -> cluster.GetClusterStatusResponse:
+        return cluster.GetClusterStatusResponse(cluster=self.cluster.name)
+
     async def WatchTopology(
         self, request: cluster.WatchTopologyRequest, context: Any
     ) -> AsyncIterator[cluster.WatchTopologyResponse]:

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
 
 
 class Validator:
-    """Validates changes without making them. If the cluster cannot do that, all changes pass, and a
-    dry run warns of that once."""
+    """Validates changes without making them. If they are too large for that, all pass, and a dry
+    run warns of that once."""
 
     def __init__(self, admin: Admin, dry_run: bool = True) -> None:
         self._admin = admin
@@ -41,8 +41,8 @@ class Validator:
         if self._warns:
             self._warns = False
             remark(
-                "spillway: warning: the change could not be validated, because it is too large or "
-                "the nodes are older than 0.5; they may still reject it"
+                "spillway: warning: the change could not be validated, because it is too large; "
+                "the nodes may still reject it"
             )
         return [Verdict()] * (len(destinations) + len(routes))
 

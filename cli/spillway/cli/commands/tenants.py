@@ -138,13 +138,12 @@ async def _destination_or(
 ) -> Destination | int:
     """Returns a destination. If the name is the source of a route, runs `for_route` instead, and
     returns its exit code."""
-    from spillway.client import DestinationNotFound, InternalError, PermissionDenied
+    from spillway.client import DestinationNotFound, PermissionDenied
 
     try:
         return await _destination(admin, name)
     except (DestinationNotFound, PermissionDenied):
-        # InternalError means that the cluster is too old for tenant settings.
-        with suppress(DestinationNotFound, PermissionDenied, InternalError):
+        with suppress(DestinationNotFound, PermissionDenied):
             return await for_route()
         raise
 
@@ -233,7 +232,7 @@ async def _settings_of_many(
     The second result is `limit` if the list was cut off there, and 0 otherwise."""
     import asyncio
 
-    from spillway.client.errors import InternalError, PermissionDenied, Unavailable
+    from spillway.client.errors import PermissionDenied, Unavailable
 
     found: dict[str, Settings | None] = {}
     cut_off_at = 0
@@ -253,21 +252,18 @@ async def _settings_of_many(
             *(admin.get_tenant(destination, name, timeout=SETTINGS_SECONDS) for name in others)
         )
         found.update(zip(others, responses, strict=True))
-    except InternalError:  # the cluster is too old for settings
-        pass
     except Unavailable as error:
         remark(f"spillway: warning: the tenants' own settings cannot be read: {error}")
     return found, cut_off_at
 
 
 async def _settings(admin: Admin, destination: str, tenant: str) -> Settings | None:
-    """Returns a tenant's settings. Returns None also if the cluster is too old for them, or their
-    shard does not answer."""
-    from spillway.client.errors import InternalError, Unavailable
+    """Returns a tenant's settings. Returns None also if their shard does not answer."""
+    from spillway.client.errors import Unavailable
 
     try:
         return await admin.get_tenant(destination, tenant)
-    except (InternalError, Unavailable) as error:
+    except Unavailable as error:
         remark(f"spillway: warning: the tenant's own settings cannot be read: {error}")
         return None
 

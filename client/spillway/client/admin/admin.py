@@ -13,11 +13,10 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import grpc
-from spillway.client.admin import before_0_4, chunked
+from spillway.client.admin import chunked
 from spillway.client.admin.calls import (
     ATTEMPT_SECONDS_MAX,
     TIMEOUT_SECONDS,
-    IgnoreIfUnsupported,
     in_python,
     translated,
 )
@@ -263,9 +262,7 @@ class Admin(
             page_size=_positive_count("limit", limit),
             pattern=pattern,
         )
-        with IgnoreIfUnsupported():
-            return reports_from_pb(await self._call(request, timeout))
-        return await before_0_4.report_destinations(self, order, limit, pattern)
+        return reports_from_pb(await self._call(request, timeout))
 
     async def list_destination_stats(
         self, pattern: str = "*", *, timeout: float = TIMEOUT_SECONDS
@@ -273,16 +270,9 @@ class Admin(
         """Yields the counts of all destinations whose names match `pattern`, by name, in pages of
         1000."""
         request = pb.ListDestinationStatsRequest(pattern=pattern, page_size=STATS_PAGE_SIZE)
-        with IgnoreIfUnsupported():
-            async for page in self._pages(request, timeout):
-                for report in reports_from_pb(page).destinations:
-                    yield report
-            return
-        emulated = await before_0_4.report_destinations(
-            self, DestinationOrder.NAME, limit=0, pattern=pattern
-        )
-        for report in emulated.destinations:
-            yield report
+        async for page in self._pages(request, timeout):
+            for report in reports_from_pb(page).destinations:
+                yield report
 
     async def top_tenants(
         self, destination: str, limit: int = 10, *, timeout: float = TIMEOUT_SECONDS
@@ -351,10 +341,8 @@ class Admin(
             sequence=count("sequence", receipt.sequence, bits=64),
             duplicate=receipt.duplicate,
         )
-        with IgnoreIfUnsupported():
-            response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
-            return from_pb(FoundMessage, response, id=response.message_id)
-        raise Unavailable(before_0_4.TOO_OLD)
+        response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
+        return from_pb(FoundMessage, response, id=response.message_id)
 
     async def purge(
         self,
@@ -582,12 +570,9 @@ class Admin(
             raise InvalidArgument(
                 "only", f"{only.shard}/{only.sequence} is not the shard and sequence of a message"
             )
-        if await Cluster(self._router, self._channels).feature_level() < SINGLE_LETTERS_LEVEL:
-            raise InvalidArgument(
-                "only",
-                "needs every node at 0.4.0 or later, because an older node would select all dead "
-                "letters",
-            )
+        await Cluster(self._router, self._channels)._require_level(
+            SINGLE_LETTERS_LEVEL, "selecting one dead letter"
+        )
         return pb.DeadLetterId(shard=only.shard, sequence=only.sequence)
 
     async def redrive_dead_letters(
@@ -740,7 +725,6 @@ class Admin(
         parse, an unknown target, or a cycle. Raises AlreadyExists, even if this call created it and
         then retried after a lost response."""
         request = pb.CreateRouteRequest(route=route_to_pb(route))
-        await self._check_subscriptions_known(route, timeout)
         response = await self._call(request, timeout)
         return route_from_pb(response.route)
 
@@ -760,7 +744,6 @@ class Admin(
         request = pb.UpdateRouteRequest(
             route=route_to_pb(route), allow_missing=create, remove=remove
         )
-        await self._check_subscriptions_known(route, timeout)
         response = await self._call_about(RouteNotFound, request, timeout)
         return route_from_pb(response.route)
 
@@ -774,9 +757,8 @@ class Admin(
     ) -> list[Verdict | SpillwayError] | None:
         """Checks destinations and then routes as if they were created or replaced, but changes
         nothing. Returns a verdict for each, and ends with an error at the first that would be
-        rejected. Returns None if validation is not possible: the nodes are older than 0.5, or the
-        request exceeds 10,000 destinations, 10,000 routes or 4 MiB. `remove` has the paths that
-        each update may remove, by name or source."""
+        rejected. Returns None if the request exceeds 10,000 destinations, 10,000 routes or 4 MiB.
+        `remove` has the paths that each update may remove, by name or source."""
         request = pb.ValidateDefinitionsRequest(
             destinations=map(destination_to_pb, destinations), routes=map(route_to_pb, routes)
         )
@@ -788,15 +770,13 @@ class Admin(
             or request.ByteSize() > FRAME_BYTES_MAX
         ):
             return None
-        with IgnoreIfUnsupported():
-            response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
-            return [
-                in_python(from_status(verdict.code, verdict.message))
-                if verdict.code
-                else verdict_from_pb(verdict)
-                for verdict in response.verdicts
-            ]
-        return None
+        response = await self._call(request, timeout, FIND_ATTEMPT_SECONDS_MAX)
+        return [
+            in_python(from_status(verdict.code, verdict.message))
+            if verdict.code
+            else verdict_from_pb(verdict)
+            for verdict in response.verdicts
+        ]
 
     async def get_route(self, source: str, *, timeout: float = TIMEOUT_SECONDS) -> Route:
         """Returns a route. Raises RouteNotFound."""
@@ -885,21 +865,6 @@ class Admin(
         NotFound."""
         request = token_pb2.RevokeTokenRequest(token_id=token_id)
         await self._call_about(NotFound, request, timeout)
-
-    async def _check_subscriptions_known(self, route: Route, timeout: float) -> None:
-        """Raises Unavailable if a node may ignore `by_subscription`, and so copy the messages of
-        all tenants. The test is `validate`, which the cluster serves only once all its nodes know
-        that field."""
-        if not any(target.by_subscription for target in route.targets):
-            return
-        verdicts = await self.validate(routes=[route], timeout=timeout)
-        if verdicts is None and route_to_pb(route).ByteSize() < FRAME_BYTES_MAX:
-            raise Unavailable(
-                "by_subscription: the nodes are older than 0.5.0, and would copy the messages of "
-                "all tenants; upgrade them"
-            )
-        if verdicts and isinstance(verdicts[0], SpillwayError):
-            raise verdicts[0]
 
 
 async def _next_response(

@@ -28,6 +28,7 @@ from spillway.client.errors import (
 from spillway.client.net.connection import Channels
 from spillway.client.net.retry import Backoff
 from spillway.client.net.topology import Router
+from spillway.contract.version import VERSION
 
 TIMEOUT_SECONDS = 10.0
 ATTEMPT_SECONDS_MAX = 6.0  # of the timeout, for one node; a broker waits up to 5 s for a leader
@@ -48,6 +49,16 @@ _NO_EFFECT = re.compile(
 )
 
 T = TypeVar("T")
+
+
+class NodeTooOld(InternalError):
+    """The cluster's nodes do not know a call, or would ignore an option of it."""
+
+    def __init__(self, what: str) -> None:
+        super().__init__(
+            f"the nodes are too old for {what}; upgrade every node to this client's version, "
+            f"{VERSION}, and remove any `feature_level_max`"
+        )
 
 
 class Calls:
@@ -161,11 +172,11 @@ class Calls:
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 older.add(address)
-                if not older.issuperset(self._router.watch.addresses):
-                    raise Unavailable(
-                        f"the node at {address} runs an older version, which does not support "
-                        "this call"
-                    ) from None
+                if older.issuperset(self._router.watch.addresses):
+                    raise NodeTooOld("this call") from None
+                raise Unavailable(
+                    f"the node at {address} runs an older version, which does not support this call"
+                ) from None
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 self._channels.replace(address, "control")
             found = translated(error)
@@ -217,17 +228,6 @@ async def _at_most_once(method: str, request: Message, stub: Any, seconds: float
                 f"repeated; {_NOT_REPEATABLE[method]}"
             ) from None
         raise
-
-
-class IgnoreIfUnsupported:
-    """Ends a `with` block without an error if no node of the cluster knows its call. What follows
-    the block is for such older nodes."""
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
-        return isinstance(error, InternalError) and str(error).startswith("UNIMPLEMENTED")
 
 
 def translated(error: grpc.RpcError) -> SpillwayError:

@@ -1,7 +1,6 @@
 """Reads and updates many destinations with few calls, up to a hundred in each.
 
-Such a call costs little more than one for a single destination. If a node is too old for it, these
-functions fall back to one call for each destination.
+Such a call costs little more than one for a single destination.
 """
 
 from __future__ import annotations
@@ -9,10 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
-from spillway.client.admin.calls import IgnoreIfUnsupported, in_python
+from spillway.client.admin.calls import in_python
 from spillway.client.admin.convert import destination_from_pb, destination_to_pb, ignored
 from spillway.client.errors import (
-    DestinationNotFound,
     InternalError,
     SpillwayError,
     Unavailable,
@@ -56,11 +54,7 @@ async def read(
         request = pb.GetDestinationRequest(
             name=asked[0], other_names=asked[1:], allow_missing=True, revision_min=revision_min
         )
-        try:
-            response = await calls.read(request, timeout)
-        except DestinationNotFound:  # a node of an older version only looked for the first one
-            del left[0]
-            continue
+        response = await calls.read(request, timeout)
         if response.HasField("destination"):
             found[asked[0]] = destination_from_pb(response.destination)
         for other in response.others:
@@ -80,14 +74,7 @@ async def update(
     """Returns each destination as it is stored now, or the error that refused it."""
     results: list[Result] = []
     for requests in _requests(destinations, create, remove):
-        response = None
-        with IgnoreIfUnsupported():
-            response = await calls.update(pb.UpdateDestinationsRequest(requests=requests), timeout)
-        if response is None:
-            for destination in destinations[len(results) :]:  # the cluster is of an older version
-                results.append(await _update_one(calls, destination, create, remove, timeout))
-            return results
-
+        response = await calls.update(pb.UpdateDestinationsRequest(requests=requests), timeout)
         if len(response.responses) != len(requests):
             raise InternalError(
                 f"the broker returned {len(response.responses)} results for {len(requests)} changes"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from spillway.client.admin.backup import BackupWriter, ChunkReader
 from spillway.client.admin.backup_room import Room, room_in
-from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IgnoreIfUnsupported
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, NodeTooOld
 from spillway.client.admin.convert import from_pb, member
 from spillway.client.errors import NodeNotFound, Unavailable
 from spillway.client.model import BackupProgress, ClusterStatus, NodeReport, NodeState
@@ -64,6 +64,12 @@ class Cluster(Calls):
         response = await self._call(pb.GetNodeStatusRequest(), timeout)
         return int(response.feature_level) or 1
 
+    async def _require_level(self, level: int, what: str, timeout: float = TIMEOUT_SECONDS) -> None:
+        """Raises NodeTooOld below a feature level. It costs a round trip, so it is only for options
+        without which a call would delete more than was meant."""
+        if await self.feature_level(timeout=timeout) < level:
+            raise NodeTooOld(what)
+
     async def drain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Moves every replica and leadership of a node to others. Returns when that is decided;
         `status` shows when it is done. Raises NodeNotFound, and InvalidArgument if too few nodes
@@ -113,9 +119,7 @@ class Cluster(Calls):
             return await writer.finish()
 
     async def _room_in(self, directory: Path) -> Room:
-        with IgnoreIfUnsupported():
-            return await room_in(directory, await self.status(), self._admin)
-        return Room(directory)
+        return await room_in(directory, await self.status(), self._admin)
 
     async def _back_up_group(self, reader: ChunkReader) -> None:
         backoff = Backoff(0.1, 4.0)

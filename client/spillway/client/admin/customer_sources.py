@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IgnoreIfUnsupported
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InvalidArgument, PermissionDenied, texts
 from spillway.client.model import CustomerSource
@@ -40,8 +40,7 @@ class CustomerSourceCalls(Calls):
         begins with the suppressions, tracking plan, filters, field rules and limits of the
         customer's first source. With `inherit`, the named sources that exist already get them, too.
 
-        A name has up to 64 lower-case letters, digits, `-` and `_`. Raises InvalidArgument, or
-        Unavailable until all nodes run 0.8.0."""
+        A name has up to 64 lower-case letters, digits, `-` and `_`. Raises InvalidArgument."""
         listed = texts("names", names)
         # All are checked before the first call, so that a bad one leaves nothing half done.
         for name in listed:
@@ -79,15 +78,12 @@ class CustomerSourceCalls(Calls):
     ) -> list[CustomerSource]:
         """Returns a customer's first source, and then the others by name. With `removed`, includes
         those that were removed or erased, which may still have data or usage."""
-        with IgnoreIfUnsupported():
-            response = await self._call(pb.ListSourcesRequest(customer=customer), timeout)
-            return [
-                from_pb(CustomerSource, source)
-                for source in response.sources
-                if removed or not source.removed
-            ]
-        # Nodes that are too old to know the call have only the first source, whose name is empty.
-        return [CustomerSource("", customer, added_by_customer=False, removed=False)]
+        response = await self._call(pb.ListSourcesRequest(customer=customer), timeout)
+        return [
+            from_pb(CustomerSource, source)
+            for source in response.sources
+            if removed or not source.removed
+        ]
 
     async def remove_source(
         self, customer: str, name: str, *, timeout: float = CHANGE_TIMEOUT_SECONDS

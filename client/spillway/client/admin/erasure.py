@@ -10,10 +10,9 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable
 from itertools import groupby
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import grpc
-from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, IgnoreIfUnsupported
+from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, NodeTooOld
 from spillway.client.admin.convert import from_pb
 from spillway.client.admin.customer_sources import CustomerSourceCalls, for_each
 from spillway.client.errors import InvalidArgument, PermissionDenied, Unavailable, wrong_type
@@ -174,33 +173,23 @@ class ErasureCalls(CustomerSourceCalls):
         self, request: warehouse_tables_pb2.ListWarehouseTablesRequest, timeout: float
     ) -> list[warehouse_tables_pb2.WarehouseTables]:
         """Returns what is known of tenants' tables, and their tasks. For the loader."""
-        with IgnoreIfUnsupported():
-            return list((await self._call(request, timeout)).tables)
-        return []
+        return list((await self._call(request, timeout)).tables)
 
     async def record_tables(
         self, request: warehouse_tables_pb2.RecordTablesRequest, timeout: float
     ) -> None:
         """Reports on a tenant's tables, and waits until that is stored. For the loader."""
-
-        async def at_node(stub: Any, seconds: float) -> None:
-            try:
-                await stub.RecordTables(request, timeout=seconds)
-            except grpc.aio.AioRpcError as error:
-                # While a node is too old for this call, the others do not store reports, either.
-                if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                    raise
-
-        await self._at_any_node(at_node, timeout)
+        await self._call(request, timeout)
 
     async def record_scrub(
         self, request: archives_pb2.RecordScrubRequest, timeout: float
     ) -> archives_pb2.RecordScrubResponse:
         """Takes, extends or returns the lease of a scrub. For the archiver."""
-        with IgnoreIfUnsupported():
+        try:
             response: archives_pb2.RecordScrubResponse = await self._call(request, timeout)
-            return response
-        return archives_pb2.RecordScrubResponse()
+        except NodeTooOld:  # nodes of 0.8.0 give no lease, so nothing is scrubbed until the upgrade
+            return archives_pb2.RecordScrubResponse()
+        return response
 
     async def list_erasures(
         self, cursor: str = "", *, timeout: float = ERASURE_CALL_SECONDS
@@ -210,20 +199,17 @@ class ErasureCalls(CustomerSourceCalls):
         cheap if little has changed.
 
         Once `more` is false, the pages cover every erasure whose request had returned when this
-        call began. A cursor from another cluster is treated as empty. A cluster that is too old to
-        support erasure returns no entries.
+        call began. A cursor from another cluster is treated as empty.
         """
         if not isinstance(cursor, str):
             raise wrong_type("cursor", cursor, "a str")
         request = pb.ListErasuresRequest(cursor=cursor.encode(errors="replace").decode())
-        with IgnoreIfUnsupported():
-            page = await self._call(request, timeout)
-            return ErasurePage(
-                [from_pb(ListedErasure, erasure) for erasure in page.erasures],
-                page.cursor,
-                page.more,
-            )
-        return ErasurePage([], cursor, more=False)
+        page = await self._call(request, timeout)
+        return ErasurePage(
+            [from_pb(ListedErasure, erasure) for erasure in page.erasures],
+            page.cursor,
+            page.more,
+        )
 
     async def lift_suppressions(
         self,

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
 
-from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, IgnoreIfUnsupported
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import from_pb
 from spillway.client.errors import InvalidArgument, Unavailable, texts
 from spillway.client.model import (
@@ -27,8 +27,7 @@ SEARCH_TIMEOUT_SECONDS = 30.0  # for one page, which every shard reads in its sp
 
 
 class OverviewCalls(Calls):
-    """The part of `Admin` that gives summaries. Unless a method says otherwise, it raises
-    Unavailable until all nodes run 0.5.0."""
+    """The part of `Admin` that gives summaries."""
 
     async def describe_tenant(
         self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS
@@ -53,7 +52,7 @@ class OverviewCalls(Calls):
 
         Finds those with settings, subscriptions or hourly counts, and those that have recently sent
         named events to a route. If shards do not respond, raises Unavailable after the tenants of
-        the others. Needs 0.6.0.
+        the others.
         """
         missing: set[int] = set()
         request = names_pb2.SearchTenantsRequest(
@@ -73,7 +72,7 @@ class OverviewCalls(Calls):
         self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS
     ) -> EventNames:
         """Returns the names of the events that a tenant has sent recently, anywhere or to the named
-        routes and destinations. They are what `events` of a subscription takes. Needs 0.6.0."""
+        routes and destinations. They are what `events` of a subscription takes."""
         request = names_pb2.ListEventNamesRequest(
             tenant=tenant, destinations=texts("destinations", destinations)
         )
@@ -81,7 +80,7 @@ class OverviewCalls(Calls):
 
     async def violations(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> Violations:
         """Returns how a tenant's events have violated its tracking plan, by event, field and rule.
-        A count expires seven days after it last grew. Needs 0.7.0."""
+        A count expires seven days after it last grew."""
         request = violations_pb2.ListViolationsRequest(tenant=tenant)
         return from_pb(Violations, await self._call(request, timeout))
 
@@ -97,13 +96,11 @@ class OverviewCalls(Calls):
         nothing passes.
 
         Examines a tenant in up to 16 destinations. Without a tenant, it examines the few dozen
-        likeliest ones in the destinations that match `pattern`. Nodes before 0.7.0 find nothing."""
+        likeliest ones in the destinations that match `pattern`."""
         request = warnings_pb2.ListSettingWarningsRequest(
             tenant=tenant, destinations=texts("destinations", destinations), pattern=pattern
         )
-        with IgnoreIfUnsupported():
-            return from_pb(SettingWarnings, await self._call(request, timeout, timeout))
-        return SettingWarnings((), (), False)
+        return from_pb(SettingWarnings, await self._call(request, timeout, timeout))
 
     async def summarize_dead_letters(
         self,

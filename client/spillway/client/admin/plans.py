@@ -34,7 +34,7 @@ class PlanCalls(Calls):
         compares.
 
         With `etag`, raises Conflict unless the stored plan has that digest; "none" stands for no
-        plan. Raises Unavailable until all nodes run 0.7.0.
+        plan.
         """
         request = pb.SetPlanRequest(
             tenant=tenant, document=_fitted(document), etag=etag, validate_only=dry_run

@@ -99,8 +99,7 @@ class SearchCalls(Calls):
         pass it to `list_deliveries`.
 
         It lists the first 50 messages of each queue, and asks for no further page once it has
-        `limit` copies or `seconds_max` have passed. `timeout` is for each page. Needs nodes of
-        version 0.8.0."""
+        `limit` copies or `seconds_max` have passed. `timeout` is for each page."""
         request = pb.SearchUserRequest(key=key, tenant=tenant)
         copies: dict[tuple[str, str, int, int], pb.FoundMessage] = {}
         warehouses: list[LoadedWarehouse] = []
@@ -141,7 +140,7 @@ class SearchCalls(Calls):
 
         Without `among`, it reads the logs of all tenants, and needs a token that may read
         everything. It asks for no further page once it has `limit` tenants or `seconds_max` have
-        passed. `timeout` is for each page. Needs nodes of version 0.8.0."""
+        passed. `timeout` is for each page."""
         names = texts("among", among)
         requests = [
             pb.SearchUserRequest(key=key, among_tenants=names[at : at + SEARCHED_TENANTS_MAX])

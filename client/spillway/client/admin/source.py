@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import duration, from_pb
-from spillway.client.errors import InvalidArgument, NotFound, Unavailable
+from spillway.client.errors import InvalidArgument, NotFound
 from spillway.client.model import LiveEvent, LiveEvents, LiveViolation, WriteKey
 from spillway.v1 import source_pb2 as pb
 from spillway.v1.plans_pb2 import GetPlanRequest
@@ -72,15 +72,7 @@ class SourceCalls(Calls):
             messages_per_second=messages_per_second,
         )
         response = await self._call_about(NotFound, request, timeout)
-        key = from_pb(WriteKey, response.key)
-        # A node of 0.7 ignores both fields. The key is revoked, so that nobody believes that it has
-        # a limit.
-        if not replaces and (
-            (name and not key.name) or (messages_per_second and not key.messages_per_second)
-        ):
-            await self.revoke_write_key(tenant, key.token_id, timeout=timeout)
-            raise Unavailable("names and rate limits of write keys need 0.8.0; upgrade every node")
-        return key, response.secret
+        return from_pb(WriteKey, response.key), response.secret
 
     async def import_write_key(
         self,

@@ -1,8 +1,7 @@
 """Has the admin calls for tenants' settings and subscriptions, their attempts and counts, and
 replays. `Admin` inherits these methods.
 
-A change of many tenants is split over several calls. An older node would silently ignore some newer
-options, so the methods first make sure that the cluster knows those.
+A change of many tenants is split over several calls.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import datetime
 from itertools import islice
 from secrets import randbits
@@ -21,7 +20,6 @@ from spillway.client.admin.calls import (
     ATTEMPT_SECONDS_MAX,
     TIMEOUT_SECONDS,
     Calls,
-    IgnoreIfUnsupported,
     translated,
 )
 from spillway.client.admin.cluster import Cluster
@@ -39,10 +37,8 @@ from spillway.client.endpoints import Endpoint
 from spillway.client.errors import (
     AlreadyExists,
     Conflict,
-    DestinationNotFound,
     InvalidArgument,
     OutcomeUnknown,
-    PermissionDenied,
     Unavailable,
     texts,
 )
@@ -62,7 +58,7 @@ from spillway.contract.http.sealed import listed_secrets
 from spillway.contract.ids import unique_id
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX, TENANTS_PER_REQUEST_MAX
 from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1 import counts_pb2, history_pb2, logins_pb2, names_pb2, syncs_pb2
+from spillway.v1 import counts_pb2, history_pb2, logins_pb2, syncs_pb2
 
 COUNTS_TIMEOUT_SECONDS = 60.0  # for one page, which every shard reads in its spare time
 REPLAY_TIMEOUT_SECONDS = 1800.0  # below the hour for which the broker recognises a repeated call
@@ -125,7 +121,7 @@ class TenantCalls(Calls):
             )
             return self._call(request, timeout, _attempt_seconds(timeout))
 
-        return await self._change(destination, tenants, timeout, call)
+        return await _change_in_chunks(tenants, call)
 
     async def patch_tenants(
         self,
@@ -175,46 +171,7 @@ class TenantCalls(Calls):
                 timeout,
             )
 
-        return await self._change(destination, tenants, timeout, call)
-
-    async def _change(
-        self,
-        destination: str,
-        tenants: Iterable[Tenant],
-        timeout: float,
-        call: Callable[[list[pb.Tenant]], Awaitable[_Changed]],
-    ) -> list[TenantChange]:
-        """Changes tenants in chunks, and first checks that the nodes know the options that a chunk
-        uses."""
-
-        async def checked(chunk: list[pb.Tenant]) -> _Changed:
-            if with_events := next(
-                (
-                    tenant
-                    for tenant in chunk
-                    if tenant.events or any(to.events for to in tenant.subscriptions.values())
-                ),
-                None,
-            ):
-                await self._check_events_known(destination, with_events.name, timeout)
-            return await call(chunk)
-
-        return await _change_in_chunks(tenants, checked)
-
-    async def _check_events_known(self, destination: str, tenant: str, timeout: float) -> None:
-        """Raises Unavailable if a node may ignore `events`, and so let all events through. The test
-        is ListEventNames, which the cluster serves only once all its nodes know that field."""
-        with IgnoreIfUnsupported():
-            # The change itself will report these errors, in better words.
-            with suppress(InvalidArgument, DestinationNotFound, PermissionDenied):
-                await self._call(
-                    names_pb2.ListEventNamesRequest(tenant=tenant, destinations=[destination]),
-                    timeout,
-                )
-            return
-        raise Unavailable(
-            "events: the nodes are older than 0.6.0, and would let all events through; upgrade them"
-        )
+        return await _change_in_chunks(tenants, call)
 
     async def _patch(
         self, request: pb.PatchTenantsRequest, timeout: float
@@ -228,8 +185,7 @@ class TenantCalls(Calls):
             return call
 
         try:
-            with IgnoreIfUnsupported():
-                return await self._at_any_node(attempt, timeout, _attempt_seconds(timeout))
+            return await self._at_any_node(attempt, timeout, _attempt_seconds(timeout))
         except (Conflict, AlreadyExists) as error:
             if attempts == 1 or request.validate_only:
                 raise
@@ -238,9 +194,6 @@ class TenantCalls(Calls):
                 ", possibly because an earlier attempt of this call succeeded without a response; "
                 "read the tenant again to see whether the change was applied"
             ) from None
-        raise Unavailable(
-            "the nodes are older than 0.5.0, and can only replace whole tenants; upgrade them all"
-        )
 
     async def subscribe(
         self,
@@ -385,8 +338,7 @@ class TenantCalls(Calls):
         timeout: float = TIMEOUT_SECONDS,
     ) -> int:
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and
-        follow the destination's settings. With `purge`, they are deleted first, which needs feature
-        level 8.
+        follow the destination's settings. With `purge`, they are deleted first.
 
         Raises InvalidArgument if waiting or later messages would go to the destination's URL, or
         with its credentials, in place of the tenant's own. `remove=["http"]` allows that.
@@ -394,10 +346,8 @@ class TenantCalls(Calls):
         Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
         those rules are deleted, too, so its events can be delivered with the hidden fields. Tenants
         are deleted 1,000 at a time, and an error does not undo the earlier requests."""
-        if purge and not await self._knows_deletion_options(timeout):
-            raise InvalidArgument(
-                "purge", "needs all nodes at version 0.8.0; until then, purge each tenant first"
-            )
+        if purge:
+            await self._require_deletion_options(timeout)
         deleted, removed = 0, texts("remove", remove)
         for chunk in _in_requests(names):
             request = pb.DeleteTenantsRequest(
@@ -419,9 +369,8 @@ class TenantCalls(Calls):
         self, destination: str, names: Iterable[str], *, timeout: float = TIMEOUT_SECONDS
     ) -> list[ExposedBacklog]:
         """Returns the backlogs that `delete_tenants` would send to the destination's shared URL, or
-        without their field rules. Returns none below feature level 8, where nodes cannot tell."""
-        if not await self._knows_deletion_options(timeout):
-            return []
+        without their field rules."""
+        await self._require_deletion_options(timeout)
         found = []
         for chunk in _in_requests(names):
             request = pb.DeleteTenantsRequest(
@@ -435,11 +384,11 @@ class TenantCalls(Calls):
             found += [from_pb(ExposedBacklog, backlog) for backlog in response.backlogs]
         return found
 
-    async def _knows_deletion_options(self, timeout: float) -> bool:
-        """Returns whether all nodes know `purge` and dry runs of a deletion. An older node would
-        ignore those options, and simply delete the settings."""
-        level = await Cluster(self._router, self._channels).feature_level(timeout=timeout)
-        return level >= DELETION_OPTIONS_LEVEL
+    async def _require_deletion_options(self, timeout: float) -> None:
+        """An older node would ignore `purge` and a dry run, and simply delete the settings."""
+        await Cluster(self._router, self._channels)._require_level(
+            DELETION_OPTIONS_LEVEL, "deleting tenants safely", timeout
+        )
 
     async def get_tenant(
         self, destination: str, name: str, *, timeout: float = TIMEOUT_SECONDS
@@ -468,22 +417,15 @@ class TenantCalls(Calls):
         newest first."""
         request = history_pb2.ListAttemptsRequest(destination=destination, tenant=tenant)
         response = await self._call(request, timeout)
-        for attempt in response.attempts:  # nodes before 0.5.0 leave it out
-            attempt.tenant = tenant
         return [attempt_from_pb(attempt) for attempt in response.attempts]
 
     async def attempts_of_all(
         self, destination: str, *, timeout: float = TIMEOUT_SECONDS
     ) -> list[Attempt]:
         """Works like `attempts`, for all tenants of a destination together. Raises Unavailable
-        until all nodes run 0.5.0, and while a shard has no leader."""
+        while a shard has no leader."""
         request = history_pb2.ListAttemptsRequest(destination=destination, all_tenants=True)
         response = await self._call(request, timeout)
-        if not response.all_tenants:
-            raise Unavailable(
-                "the node is older than 0.5.0, and lists attempts only for one tenant; name one, "
-                "or upgrade all nodes"
-            )
         if response.shards_missing:
             raise Unavailable(
                 f"shards {', '.join(map(str, response.shards_missing))} did not respond; name a "
@@ -548,39 +490,15 @@ class TenantCalls(Calls):
         self, request: syncs_pb2.RecordSyncRequest, timeout: float
     ) -> syncs_pb2.RecordSyncResponse:
         """Reports a sync, and waits until it is counted. For the loader."""
-
-        async def at_node(stub: Any, seconds: float) -> syncs_pb2.RecordSyncResponse:
-            try:
-                response: syncs_pb2.RecordSyncResponse = await stub.RecordSync(
-                    request, timeout=seconds
-                )
-            except grpc.aio.AioRpcError as error:
-                if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                    raise
-                # While a node is too old for this call, the others do not count syncs, either.
-                return syncs_pb2.RecordSyncResponse()
-            return response
-
-        return await self._at_any_node(at_node, timeout)
+        response: syncs_pb2.RecordSyncResponse = await self._call(request, timeout)
+        return response
 
     async def swap_login_state(
         self, request: logins_pb2.SwapLoginStateRequest, timeout: float
     ) -> logins_pb2.SwapLoginStateResponse:
         """Reads the state of a login, and may replace it. For the dispatcher."""
-
-        async def at_node(stub: Any, seconds: float) -> logins_pb2.SwapLoginStateResponse:
-            try:
-                response: logins_pb2.SwapLoginStateResponse = await stub.SwapLoginState(
-                    request, timeout=seconds
-                )
-            except grpc.aio.AioRpcError as error:
-                if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                    raise
-                # One older node holds the cluster's feature level down.
-                return logins_pb2.SwapLoginStateResponse(unsupported=True)
-            return response
-
-        return await self._at_any_node(at_node, timeout)
+        response: logins_pb2.SwapLoginStateResponse = await self._call(request, timeout)
+        return response
 
     async def exchange_login_codes(
         self, request: logins_pb2.ExchangeLoginCodesRequest, turn: int, timeout: float
@@ -629,8 +547,7 @@ class TenantCalls(Calls):
             tenant=tenant,
             key=key,
             message_id=message_id,
-            # An older node would ignore `to_endpoint`, so that is tried in a dry run first.
-            validate_only=dry_run or bool(to_endpoint),
+            validate_only=dry_run,
             request_id=request_id or unique_id(),
             to_endpoint=count("to_endpoint", to_endpoint),
             ignore_filter=ignore_filter,
@@ -639,14 +556,6 @@ class TenantCalls(Calls):
         # The replay has a long timeout, so a short call first shows whether any node can serve it.
         await self.attempts(destination, tenant or "", timeout=min(timeout, TIMEOUT_SECONDS))
         response = await self._call(request, timeout, attempt_seconds_max=timeout)
-        if response.to_endpoint != to_endpoint:
-            raise Unavailable(
-                "to_endpoint: the nodes are older than 0.6.0, and would send the copies to the "
-                "first endpoint; upgrade them"
-            )
-        if to_endpoint and not dry_run:
-            request.validate_only = False
-            response = await self._call(request, timeout, attempt_seconds_max=timeout)
         return replayed_from_pb(response)
 
 

@@ -550,9 +550,8 @@ class Admin:
     ) -> list[Verdict | SpillwayError] | None:
         """Checks destinations and then routes as if they were created or replaced, but changes
         nothing. Returns a verdict for each, and ends with an error at the first that would be
-        rejected. Returns None if validation is not possible: the nodes are older than 0.5, or the
-        request exceeds 10,000 destinations, 10,000 routes or 4 MiB. `remove` has the paths that
-        each update may remove, by name or source."""
+        rejected. Returns None if the request exceeds 10,000 destinations, 10,000 routes or 4 MiB.
+        `remove` has the paths that each update may remove, by name or source."""
         return self._loop.run(
             self._admin.validate(destinations, routes, remove=remove, timeout=timeout)
         )
@@ -811,8 +810,7 @@ class Admin:
         cheap if little has changed.
 
         Once `more` is false, the pages cover every erasure whose request had returned when this
-        call began. A cursor from another cluster is treated as empty. A cluster that is too old to
-        support erasure returns no entries."""
+        call began. A cursor from another cluster is treated as empty."""
         return self._loop.run(self._admin.list_erasures(cursor, timeout=timeout))
 
     def lift_suppressions(
@@ -845,8 +843,7 @@ class Admin:
         begins with the suppressions, tracking plan, filters, field rules and limits of the
         customer's first source. With `inherit`, the named sources that exist already get them, too.
 
-        A name has up to 64 lower-case letters, digits, `-` and `_`. Raises InvalidArgument, or
-        Unavailable until all nodes run 0.8.0."""
+        A name has up to 64 lower-case letters, digits, `-` and `_`. Raises InvalidArgument."""
         return self._loop.run(
             self._admin.add_sources(customer, names, inherit=inherit, timeout=timeout)
         )
@@ -890,7 +887,7 @@ class Admin:
 
         Finds those with settings, subscriptions or hourly counts, and those that have recently sent
         named events to a route. If shards do not respond, raises Unavailable after the tenants of
-        the others. Needs 0.6.0."""
+        the others."""
         yield from self._loop.iterate(
             self._admin.search_tenants(
                 prefix,
@@ -903,7 +900,7 @@ class Admin:
         self, tenant: str, destinations: Iterable[str] = (), *, timeout: float = TIMEOUT_SECONDS
     ) -> EventNames:
         """Returns the names of the events that a tenant has sent recently, anywhere or to the named
-        routes and destinations. They are what `events` of a subscription takes. Needs 0.6.0."""
+        routes and destinations. They are what `events` of a subscription takes."""
         return self._loop.run(
             self._admin.event_names(
                 tenant,
@@ -914,7 +911,7 @@ class Admin:
 
     def violations(self, tenant: str, *, timeout: float = TIMEOUT_SECONDS) -> Violations:
         """Returns how a tenant's events have violated its tracking plan, by event, field and rule.
-        A count expires seven days after it last grew. Needs 0.7.0."""
+        A count expires seven days after it last grew."""
         return self._loop.run(self._admin.violations(tenant, timeout=timeout))
 
     def setting_warnings(
@@ -929,7 +926,7 @@ class Admin:
         nothing passes.
 
         Examines a tenant in up to 16 destinations. Without a tenant, it examines the few dozen
-        likeliest ones in the destinations that match `pattern`. Nodes before 0.7.0 find nothing."""
+        likeliest ones in the destinations that match `pattern`."""
         return self._loop.run(
             self._admin.setting_warnings(
                 tenant,
@@ -980,7 +977,7 @@ class Admin:
         compares.
 
         With `etag`, raises Conflict unless the stored plan has that digest; "none" stands for no
-        plan. Raises Unavailable until all nodes run 0.7.0."""
+        plan."""
         return self._loop.run(
             self._admin.set_plan(tenant, document, etag=etag, dry_run=dry_run, timeout=timeout)
         )
@@ -1205,8 +1202,7 @@ class Admin:
         pass it to `list_deliveries`.
 
         It lists the first 50 messages of each queue, and asks for no further page once it has
-        `limit` copies or `seconds_max` have passed. `timeout` is for each page. Needs nodes of
-        version 0.8.0."""
+        `limit` copies or `seconds_max` have passed. `timeout` is for each page."""
         return self._loop.run(
             self._admin.search_user(
                 tenant, key, limit=limit, seconds_max=seconds_max, timeout=timeout
@@ -1227,7 +1223,7 @@ class Admin:
 
         Without `among`, it reads the logs of all tenants, and needs a token that may read
         everything. It asks for no further page once it has `limit` tenants or `seconds_max` have
-        passed. `timeout` is for each page. Needs nodes of version 0.8.0."""
+        passed. `timeout` is for each page."""
         return self._loop.run(
             self._admin.tenants_of_user(
                 key, among, limit=limit, seconds_max=seconds_max, timeout=timeout
@@ -1463,8 +1459,7 @@ class Admin:
         timeout: float = TIMEOUT_SECONDS,
     ) -> int:
         """Removes the settings of tenants, and returns how many had some. Their messages stay, and
-        follow the destination's settings. With `purge`, they are deleted first, which needs feature
-        level 8.
+        follow the destination's settings. With `purge`, they are deleted first.
 
         Raises InvalidArgument if waiting or later messages would go to the destination's URL, or
         with its credentials, in place of the tenant's own. `remove=["http"]` allows that.
@@ -1487,7 +1482,7 @@ class Admin:
         self, destination: str, names: Iterable[str], *, timeout: float = TIMEOUT_SECONDS
     ) -> list[ExposedBacklog]:
         """Returns the backlogs that `delete_tenants` would send to the destination's shared URL, or
-        without their field rules. Returns none below feature level 8, where nodes cannot tell."""
+        without their field rules."""
         return self._loop.run(
             self._admin.exposed_backlogs(
                 destination, names if isinstance(names, str) else list(names), timeout=timeout
@@ -1520,7 +1515,7 @@ class Admin:
         self, destination: str, *, timeout: float = TIMEOUT_SECONDS
     ) -> list[Attempt]:
         """Works like `attempts`, for all tenants of a destination together. Raises Unavailable
-        until all nodes run 0.5.0, and while a shard has no leader."""
+        while a shard has no leader."""
         return self._loop.run(self._admin.attempts_of_all(destination, timeout=timeout))
 
     def delivery_counts(

@@ -17,12 +17,11 @@ from spillway.client import (
     Batch,
     Certificates,
     Client,
+    Cluster,
     Conflict,
     DeliveryPolicy,
     Destination,
     DestinationNotFound,
-    DestinationOrder,
-    ErasurePage,
     Explanation,
     FoundMessage,
     Gate,
@@ -43,6 +42,7 @@ from spillway.client import (
     Route,
     RouteNotFound,
     RouteTarget,
+    SpillwayError,
     StallCause,
     Subscription,
     TenantPolicy,
@@ -69,11 +69,10 @@ from spillway.contract.policy import (
     Field,
 )
 from spillway.v1 import admin_service_pb2 as pb
+from spillway.v1 import archives_pb2, token_pb2
 from spillway.v1 import message_pb2 as m
-from spillway.v1 import token_pb2
 
 from testkit.ports import free_ports
-from tests.golden import golden
 from tests.unit.client.fake_admin import FakeAdmin
 from tests.unit.client.serving import serving
 from tests.waiting import until
@@ -182,19 +181,16 @@ async def test_every_field_makes_the_round_trip() -> None:
         assert "whsec" not in repr(FULL)
 
 
-@pytest.mark.parametrize(("old", "calls"), [(False, 2), (True, 121)])
-async def test_destinations_are_read_a_hundred_at_a_time(old: bool, calls: int) -> None:
-    """Destinations are read a hundred at a time, or one by one from an older node. Missing ones are
-    left out."""
+async def test_destinations_are_read_a_hundred_at_a_time() -> None:
+    """Missing ones are left out."""
     async with serving() as (broker, client):
-        broker.admin.old = old
         names = [f"d{i:03}" for i in range(120)]
         for name in names:
             broker.admin.destinations[name] = pb.Destination(name=name)
         broker.admin.calls.clear()
         found = await client.admin.get_destinations([*names[:60], "none", *names[60:], "d000"])
         assert sorted(found) == names and found["d007"] == Destination("d007")
-        assert len(broker.admin.calls) == calls
+        assert len(broker.admin.calls) == 2
 
 
 def test_what_an_older_node_leaves_out_is_warned_of() -> None:
@@ -602,9 +598,6 @@ async def test_a_message_is_found_by_its_receipt() -> None:
         ):
             with pytest.raises(InvalidArgument):
                 await call
-        state.old = True
-        with pytest.raises(Unavailable, match=r"before 0\.4\.0", check=golden):
-            await admin.find_message("d", Receipt(17, 5))
 
 
 def progress(redriven: int, done: bool = False) -> pb.RedriveDeadLettersResponse:
@@ -778,32 +771,29 @@ async def test_the_same_for_threads() -> None:
         await asyncio.to_thread(work)
 
 
-async def test_clusters_of_older_versions_are_asked_for_each_destination() -> None:
-    """A cluster of an older version is asked for each destination, and the result is the same."""
-    async with serving() as (cluster, client):
-        cluster.admin.destinations = {name: pb.Destination(name=name) for name in "cab"}
-        async with client.producer() as producer:
-            for one in ("c", "c", "a"):
-                await producer.send(one, b"x")
-        found = []
-        for old in (False, True):
-            cluster.admin.old = old
-            top = await client.admin.report_destinations(DestinationOrder.MESSAGES, 2)
-            every = [one async for one in client.admin.list_destination_stats()]
-            found.append(
-                (
-                    [(one.name, one.stats.messages) for one in top.destinations],
-                    top.total,
-                    [one.name for one in every],
-                )
-            )
-        assert found[0] == found[1] == ([("c", 2), ("a", 1)], 3, ["a", "b", "c"])
-
-
-async def test_nodes_that_cannot_list_erasures_have_none() -> None:
-    """The cursor stays, for after their upgrade."""
+async def test_nodes_that_know_no_scrubs_give_no_lease() -> None:
+    """An archiver that is upgraded before the nodes goes on archiving."""
     async with serving(2) as (_, client):
-        assert await client.admin.list_erasures("kept") == ErasurePage([], "kept", False)
+        response = await client.admin.record_scrub(archives_pb2.RecordScrubRequest(), 10)
+        assert response == archives_pb2.RecordScrubResponse()
+
+
+async def test_a_node_that_would_delete_in_a_dry_run_is_not_asked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The error says that the nodes are too old, as it does for a call that they do not know."""
+
+    async def feature_level(self: Cluster, *, timeout: float) -> int:
+        return 7
+
+    monkeypatch.setattr(Cluster, "feature_level", feature_level)
+    async with serving() as (_, client):
+        for call in (
+            client.admin.exposed_backlogs("d", ["acme"]),
+            client.admin.delete_tenants("d", ["acme"], purge=True),
+        ):
+            with pytest.raises(SpillwayError, match="too old for deleting tenants"):
+                await call
 
 
 def test_a_call_has_no_more_secrets_than_a_node_can_seal_in_time() -> None:

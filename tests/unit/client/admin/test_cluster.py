@@ -26,26 +26,26 @@ async def test_a_node_that_does_not_know_a_call_is_passed_over() -> None:
 
         def answers(name: str) -> Any:
             async def status(
-                request: pb.GetClusterStatusRequest, context: Any
-            ) -> pb.GetClusterStatusResponse:
+                request: pb.GetNodeStatusRequest, context: Any
+            ) -> pb.GetNodeStatusResponse:
                 asked.append(name)
-                return pb.GetClusterStatusResponse(cluster="fake", feature_level=7)
+                return pb.GetNodeStatusResponse(feature_level=7)
 
             return status
 
         last = [*cluster.nodes.values()][-1]
         await last.stop()
-        last.GetClusterStatus = answers(last.name)  # type: ignore[method-assign]
+        last.GetNodeStatus = answers(last.name)  # type: ignore[method-assign]
         await last.start()
-        assert (await client.cluster.status()).feature_level == 7
+        assert await client.cluster.feature_level() == 7
         assert asked == [last.name]
 
 
 async def test_a_call_that_no_node_knows() -> None:
     """If no node knows a call, it fails at once, and not after its timeout."""
     async with serving(2) as (_, client):
-        with pytest.raises(InternalError, match="UNIMPLEMENTED"):
-            await client.cluster.status(timeout=600)
+        with pytest.raises(InternalError, match="too old"):
+            await client.cluster.feature_level(timeout=600)
 
 
 async def test_what_is_unavailable_is_said_rather_than_who_is_older() -> None:

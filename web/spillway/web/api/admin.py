@@ -5,9 +5,7 @@ A request's body is parsed into the method's protobuf request, and forwarded to 
 caller's token. The response is turned back into JSON. The methods are read from the protobuf
 descriptors, so a new one needs no code here.
 
-The console polls some statistics. With `Cache-Control: max-stale`, it gets those from a cache. Old
-Java clients, which refuse unknown fields, get responses without the newer ones; see
-`strict_clients`.
+The console polls some statistics. With `Cache-Control: max-stale`, it gets those from a cache.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from spillway.v1 import admin_service_pb2, cluster_service_pb2
 from spillway.v1.token_pb2 import GetCallerResponse
 from spillway.web.api.json_form import parse, plain, wants_base64
 from spillway.web.api.response_cache import FRESH_SECONDS_MAX, ResponseCache
-from spillway.web.api.strict_clients import as_in_0_4, is_strict
 from spillway.web.errors import Refusal
 from spillway.web.guards.parse_time import CpuCharge
 from spillway.web.guards.requests import token_of
@@ -136,15 +133,9 @@ class Administration:
             encoded = await self._nodes.call(
                 path, data, token, CALL_SECONDS if is_read else CHANGE_SECONDS
             )
-            return _json_line(
-                method, encoded, wants_base64(request.headers), is_strict(request.headers)
-            )
+            return _json_line(method, encoded, wants_base64(request.headers))
 
-        if (
-            name in CACHED_SECONDS_MAX
-            and request.headers.get("Cache-Control") == "max-stale"
-            and not is_strict(request.headers)
-        ):
+        if name in CACHED_SECONDS_MAX and request.headers.get("Cache-Control") == "max-stale":
             cached = await self.cache.get(
                 token,
                 name.encode() + hashlib.sha256(data).digest(),
@@ -177,9 +168,7 @@ class Administration:
             async with aclosing(self._nodes.stream(path, data, token_of(request))) as parts:
                 async for part in parts:
                     await response.prepare(request)
-                    await response.write(
-                        _json_line(method, part, strict=is_strict(request.headers))
-                    )
+                    await response.write(_json_line(method, part))
         except Refusal as refusal:
             if not response.prepared:
                 raise
@@ -187,9 +176,7 @@ class Administration:
         return response
 
 
-def _json_line(
-    method: MethodDescriptor, data: bytes, base64: bool = False, strict: bool = False
-) -> bytes:
+def _json_line(method: MethodDescriptor, data: bytes, base64: bool = False) -> bytes:
     """Turns a method's serialized response into a line of JSON."""
     value = plain(GetMessageClass(method.output_type).FromString(data), base64)
-    return msgspec.json.encode(as_in_0_4(method.output_type, value) if strict else value) + b"\n"
+    return msgspec.json.encode(value) + b"\n"

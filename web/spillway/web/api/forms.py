@@ -160,19 +160,8 @@ class Forms:
                 remove += emptied_by_blanks(recipe(form.recipe), form.set or {})
 
         if form.validate_only:
-            try:
-                verdict = verdict_from_pb(await self._validate(proposed, remove, token))
-                new = replace(new, http=verdict.http or new.http, warnings=verdict.warnings)
-            except Refusal as refusal:
-                if refusal.code != "UNIMPLEMENTED":
-                    raise
-                new = replace(
-                    new,
-                    warnings=(
-                        "the node is older than 0.5 and cannot validate this change, so it may "
-                        "still reject it",
-                    ),
-                )
+            verdict = verdict_from_pb(await self._validate(proposed, remove, token))
+            new = replace(new, http=verdict.http or new.http, warnings=verdict.warnings)
         else:
             saved = await self._store(proposed, remove, is_new=stored is None, token=token)
             with charge:

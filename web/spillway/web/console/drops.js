@@ -1,5 +1,5 @@
 // Finds out how many of a tenant's events a destination did not get, and why. Operators and customers read the same words.
-import { call, passes, tooOld } from "./api.js";
+import { call, passes } from "./api.js";
 
 const HOUR_MS = 3_600_000;
 const REASONS = {
@@ -41,9 +41,9 @@ export async function countsOf({ destination, tenant }, hours, options) {
   };
 }
 
-/** Returns the entries of ListSettingWarnings for a tenant of a destination. The page must also work while nodes cannot tell. */
+/** Returns the entries of ListSettingWarnings for a tenant of a destination. The page must also work while nodes cannot respond. */
 export const warningsOf = ({ destination, tenant }, options) =>
   call("ListSettingWarnings", { tenant, destinations: [destination] }, options).then(
     ({ warnings }) => warnings,
-    (error) => (tooOld(error) || passes(error) ? [] : Promise.reject(error)),
+    (error) => (passes(error) ? [] : Promise.reject(error)),
   );

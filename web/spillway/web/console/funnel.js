@@ -1,7 +1,7 @@
 // Shows what became of the events for a destination, from received to delivered: in the console and in the portal.
 // Nodes count each event's outcome, so the received events are the sum of those counts and of the events that still wait.
 import { viewer } from "./access.js";
-import { call, tooOld, useCall } from "./api.js";
+import { call, useCall } from "./api.js";
 import { reasonWords, startOfLast } from "./drops.js";
 import { Choices, table } from "./parts.js";
 import { html, useState } from "./ui.js";
@@ -87,7 +87,6 @@ export function Funnel({ subject: { destination, tenant }, warehouse = false, hi
     { destination, tenant, warehouse, hours: HOURS[chosen] },
     { fetcher: sumsOf, ms: tenant === undefined ? DESTINATION_POLL_MS : TENANT_POLL_MS },
   );
-  if (error && tooOld(error)) return null;
   const why = error && !viewer.customer && failure(error);
   return html`
     <section class="funnel">

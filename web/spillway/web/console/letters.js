@@ -1,27 +1,10 @@
 // Shows dead letters by their reasons, the newest first.
 import { viewer } from "./access.js";
-import { call, filling, tooOld } from "./api.js";
 import { withReason } from "./changes/deliveries.js";
 import { Message, Paged, eventLink, link, table } from "./parts.js";
 import { idOf } from "./requests.js";
 import { html, useState } from "./ui.js";
 import { number, plural, time } from "./words.js";
-
-/** Works as `call`. Clusters before 0.5 have no summary, so their dead letters come as they are stored, with payloads. */
-async function summary(method, request, options) {
-  try {
-    return await call(method, request, options);
-  } catch (error) {
-    if (!tooOld(error)) throw error;
-    const { destination, tenant, page_size, page_token } = request;
-    const page = await filling("dead_letters")(
-      "ListDeadLetters",
-      { destination, tenant, page_size, page_token },
-      options,
-    );
-    return { ...page, newest: page.dead_letters, dead_letters: undefined, groups: [] };
-  }
-}
 
 /** `words` has the `noun` for one, a function for the text of a `reason`, and one for the `actions` on a selection. */
 export function Letters({ subject, words }) {
@@ -81,5 +64,5 @@ export function Letters({ subject, words }) {
       }),
     })}</div>`;
   return html`
-    <${Paged} method="SummarizeDeadLetters" request=${{ ...subject, reason, thorough }} live=${false} fetcher=${summary} show=${show} />`;
+    <${Paged} method="SummarizeDeadLetters" request=${{ ...subject, reason, thorough }} live=${false} show=${show} />`;
 }

@@ -1,6 +1,6 @@
 // Shows the events of one user, at one customer or at every customer that has the user.
 import { viewer } from "../access.js";
-import { call, refresh, tooOld, useCall } from "../api.js";
+import { call, refresh, useCall } from "../api.js";
 import { ErasuresOfUser } from "../erasures.js";
 import { Ask, Heading, customerLink, eventHref, href, loaded } from "../parts.js";
 import { html } from "../ui.js";
@@ -63,7 +63,7 @@ export function useSources(customer) {
   async function fetcher(method, request, options) {
     if (!customer || /[~*]/.test(customer)) return { sources: [] };
     return call(method, request, options).catch((error) =>
-      tooOld(error) || error.code === "PERMISSION_DENIED" ? { sources: [] } : Promise.reject(error),
+      error.code === "PERMISSION_DENIED" ? { sources: [] } : Promise.reject(error),
     );
   }
   return useCall("ListSources", { customer }, { live: false, fetcher });

@@ -1,5 +1,5 @@
 // Finds the tools that a link covers, and what has lately become of a customer's events in one of them.
-import { call, filling, token, tooOld, useCall } from "../api.js";
+import { call, filling, token, useCall } from "../api.js";
 import { offers } from "../changes/subscriptions.js";
 import { isConnection } from "../connections.js";
 import { countsOf, warningsOf } from "../drops.js";
@@ -11,9 +11,6 @@ import { aboutTool } from "./recipes.js";
 const OFFERED = 1000;
 const RECENT = 50; // records of the log that a state is judged by
 const POLL_MS = 10_000;
-
-/** Nodes that are not yet upgraded have neither names nor a log, and the rest must work without them. */
-const orElse = (answer) => (error) => (tooOld(error) ? answer : Promise.reject(error));
 
 export const isTest = (key) => key.startsWith("spillway-test-");
 
@@ -76,9 +73,7 @@ export async function sentNames(customer, use, options) {
     // No route leads to a warehouse, so all routes that the link covers are asked.
     destinations: use.warehouse ? [] : [use.source || use.offered_by || use.destination],
   };
-  return (await call("ListEventNames", request, options).catch(orElse({ names: [] }))).names.map(
-    (one) => one.name,
-  );
+  return (await call("ListEventNames", request, options)).names.map((one) => one.name);
 }
 
 /** Returns the `events` and the `filter` that choose a tool's events: those of its subscription, or without one those of its tenant. */
@@ -100,7 +95,7 @@ async function outcomes({ destination, tenant }, options) {
     "ListDeliveries",
     { tenant, exact_tenant: true, destinations: [destination], page_size: RECENT },
     options,
-  ).catch(orElse({ destinations_without_log: [destination] }));
+  );
   if (log.destinations_without_log.length) {
     const day = await countsOf({ destination, tenant }, 24, options);
     return { skipped: day.delivered > 0 ? 0 : day.discarded, arrived: day.delivered > 0 };
