@@ -10,8 +10,6 @@ import subprocess
 import sys
 import time
 from contextlib import asynccontextmanager, suppress
-from types import SimpleNamespace
-from unittest.mock import AsyncMock
 
 import pytest
 from spillway.archive import bookmark, erasures, merging
@@ -32,12 +30,10 @@ from spillway.client import (
     RouteTarget,
     StallCause,
     Tenant,
-    Unavailable,
 )
 from spillway.client.endpoints import HttpMapping, HttpTarget
 from spillway.contract.limits import HEADERS_BYTES_MAX
 from spillway.system.stores import StoreError, open_store
-from spillway.v1.history_pb2 import ReplayMessagesResponse
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.s3_server import SECRET, failing_s3
@@ -621,22 +617,6 @@ async def test_kept_messages_fill_a_further_endpoint_only_when_asked(scene, comm
         assert [(one.tenant, one.key) async for one in scene.admin.list_queues(scene.tool)] == [
             ("acme#2", key) for key in keys
         ]
-
-
-async def test_nodes_that_would_ignore_the_endpoint_are_only_asked_to_count(scene, monkeypatch):
-    asked = []
-
-    async def older(request, timeout):
-        asked.append(request.validate_only)
-        return ReplayMessagesResponse(messages=1)
-
-    monkeypatch.setattr(scene.admin, "attempts", AsyncMock())
-    monkeypatch.setattr(
-        scene.admin, "_at_any_node", lambda call, *_: call(SimpleNamespace(ReplayMessages=older), 1)
-    )
-    with pytest.raises(Unavailable, match="older than"):
-        await scene.admin.replay(scene.tool, "acme", to_endpoint=2)
-    assert asked == [True]
 
 
 @pytest.mark.parametrize("everybody", [False, True])

@@ -71,7 +71,9 @@ class Hub:
         endpoint = self.warehouse.endpoint
         endpoint = replace(endpoint, values={**endpoint.values, **values})
         await self.admin.update_tenants(
-            self.name, [Tenant(self.name, endpoint, events=events)], remove=["events", "deleted"]
+            self.name,
+            [Tenant(self.name, endpoint, events=events)],
+            remove=["events", "deleted", "http.values"],
         )
 
     async def send(self, call, key="ada", tenant=None, route=None, **options):
