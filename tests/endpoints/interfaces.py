@@ -214,12 +214,14 @@ class Files(Options):
     _removals: tuple[str, ...] = ()
 
     def make(self, change: c.Change) -> str:
-        """A row may be older than a customer's choice, so replacing that must be confirmed."""
+        """A row may be older than a customer's choice, so replacing that must be confirmed. This
+        operator never confirms that events fall back to the destination's key."""
         try:
             return super().make(change)
         except Refused as refusal:
             removals = tuple(re.findall(r"--remove [\w.#-]+", str(refusal)))
-            if not (removals and isinstance(change, c.Edit | c.Choose)):
+            falls_back = "sent with the destination's" in str(refusal)
+            if falls_back or not (removals and isinstance(change, c.Edit | c.Choose)):
                 raise
         confirming = copy(self)
         confirming._removals = tuple(word for one in removals for word in one.split())
