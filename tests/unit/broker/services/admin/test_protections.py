@@ -151,6 +151,19 @@ async def offered(leader):
     return leader
 
 
+async def test_a_new_key_of_the_destination_reaches_no_tenants_host_unasked(leader):
+    needs = {"values.host": {"host": True, "secret": False}, "values.key": {"secret": True}}
+    await update(leader, http=URL, policy={"needs": needs})
+    tenants = [{"name": "t", "http": {"values": {"host": "own.example"}}}]
+    await leader.admin("UpdateTenants", pb.UpdateTenantsRequest(destination="x", tenants=tenants))
+
+    keyed = {"http": URL | {"values": {"key": "hush"}}, "policy": {"needs": needs}}
+    with pytest.raises(Refused, match=r"adds values\.key.*values\.host"):
+        await update(leader, **keyed)
+    await update(leader, move_credentials=True, **keyed)
+    await update(leader, **keyed)
+
+
 async def subscribe(world, tenant, subscriptions):
     tenants = [{"name": tenant, "subscriptions": subscriptions}]
     await world.admin("UpdateTenants", pb.UpdateTenantsRequest(destination="s", tenants=tenants))

@@ -51,6 +51,22 @@ def check_shared_keys(
         )
 
 
+def check_added_keys(
+    field: str, needs: Mapping[str, Need], old: HttpTarget, new: HttpTarget
+) -> None:
+    """Raises RequestError if a destination gains a key that would reach hosts which its tenants
+    have chosen before. `check_shared_keys` sees only changes of tenants."""
+    hosts = sorted(part for part, need in needs.items() if need.host)
+    added = _shared_keys(needs, new, Endpoint()) - _shared_keys(needs, old, Endpoint())
+    if hosts and added:
+        raise RequestError(
+            field,
+            f"adds {', '.join(sorted(added))}, which would be sent to any server that a tenant has "
+            f"chosen in {', '.join(hosts)}. Set it for single tenants instead. If you trust all "
+            "those servers, set move_credentials (--move-credentials)",
+        )
+
+
 def _own_hosts(needs: Mapping[str, Need], endpoint: Endpoint) -> dict[str, str]:
     return {
         part: _server(text)

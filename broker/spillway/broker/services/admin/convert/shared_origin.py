@@ -16,7 +16,7 @@ from spillway.broker.core.policy import Need
 from spillway.broker.core.tenant_settings import CREDENTIALS
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.destinations.warehouses import needs_of
-from spillway.broker.services.admin.convert.host_values import changed_host
+from spillway.broker.services.admin.convert.host_values import changed_host, check_added_keys
 from spillway.broker.services.admin.convert.http_target import http_proto, parse_http, stored_http
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.contract.http.authentication import awaits_grant, logins_of
@@ -56,6 +56,9 @@ def replacement(
     # Sealing gives an unchanged secret the text that is stored, so the two can be compared.
     new = _target(sealed)
     host = changed_host(wanted.policy.needs, old.values, new.values)
+    has_tenants = bool(before.traits & CREDENTIALS)
+    if has_tenants and not move:
+        check_added_keys(_FIELD, wanted.policy.needs, old, new)
     if move or not (change or host):
         return sealed
 
@@ -64,7 +67,6 @@ def replacement(
     if host:
         carried += _remove_keys(old, new, wanted.policy.needs)
         change = change or f"the host in {host}"
-    has_tenants = bool(before.traits & CREDENTIALS)
     if not (carried or has_tenants):
         return sealed
     if LEAVE not in remove:
