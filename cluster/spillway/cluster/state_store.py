@@ -835,6 +835,8 @@ def store_options(cache: Cache, write_buffer_bytes: int = WRITE_BUFFER_BYTES) ->
 
     table = BlockBasedOptions()
     table.set_block_cache(cache)
+    # Twice the default, because a compaction pays for each block as well as for each row.
+    table.set_block_size(8 << 10)
     # One in 400 lookups then reads a block of a file for nothing, often from the disk.
     table.set_bloom_filter(13, False)
     # Keeps indexes and filters in the cache, in parts, so that memory is bounded whatever

@@ -164,7 +164,7 @@ class DedupIds:
     def _forget_blocks(self, checkpoint: Checkpoint, limit: int) -> None:
         """Deletes expired blocks with their ids, until that makes `limit` ids."""
         end = rows.dedup_blocks(checkpoint.now_ms)
-        for key, value in self._view.scan(min(self._blocks_from, end), end):
+        for key, value in self._view.scan(min(self._blocks_from, end), end, cached=False):
             if limit <= 0:
                 self._blocks_from = key
                 return
