@@ -70,13 +70,20 @@ func (a *attribute) credentials() []*attribute {
 	return slices.DeleteFunc(slices.Clone(a.child("http").Attributes), func(one *attribute) bool { return !one.Credential })
 }
 
-// originBound returns the credentials that a change of a destination or tenant would send to another origin. `sharedURL` applies where a
-// tenant has no URL.
-func (a *attribute) originBound(before, after proto.Message, sharedURL string) []*attribute {
-	oldURL, oldTokenURL := urlsOf(before)
-	newURL, newTokenURL := urlsOf(after)
+// An httpSettings is the `http` of a destination or of a tenant.
+type httpSettings interface {
+	GetUrl() string
+	GetOauth2() *pb.OAuth2
+	GetValues() map[string]string
+}
+
+// originBound returns the credentials that a change of a destination or tenant would send to another origin. `shared` applies where a
+// tenant has no URL or value, and is nil for a destination.
+func (a *attribute) originBound(before, after httpSettings, shared *pb.HttpTarget, needs map[string]*pb.Need) []*attribute {
+	oldTokenURL, newTokenURL := before.GetOauth2().GetTokenUrl(), after.GetOauth2().GetTokenUrl()
 	switch {
-	case leavesOrigin(cmp.Or(oldURL, sharedURL), cmp.Or(newURL, sharedURL)):
+	case leavesOrigin(cmp.Or(before.GetUrl(), shared.GetUrl()), cmp.Or(after.GetUrl(), shared.GetUrl())),
+		leavesHost(before, after, shared, needs):
 		return a.credentials()
 	case newTokenURL != "" && leavesOrigin(oldTokenURL, newTokenURL):
 		return []*attribute{a.child("http").child("oauth2")}
@@ -84,14 +91,21 @@ func (a *attribute) originBound(before, after proto.Message, sharedURL string) [
 	return nil
 }
 
-func urlsOf(message proto.Message) (url, tokenURL string) {
-	switch message := message.(type) {
-	case *pb.Destination:
-		return message.GetHttp().GetUrl(), message.GetHttp().GetOauth2().GetTokenUrl()
-	case *pb.Tenant:
-		return message.GetHttp().GetUrl(), message.GetHttp().GetOauth2().GetTokenUrl()
+// leavesHost says whether a value that chooses a vendor's server, such as a subdomain, chooses another. It follows `changed_host` in the
+// broker's convert/host_values.py.
+func leavesHost(before, after httpSettings, shared *pb.HttpTarget, needs map[string]*pb.Need) bool {
+	for part, need := range needs {
+		server := func(settings httpSettings) string {
+			name := strings.TrimPrefix(part, "values.")
+			text := strings.TrimSpace(cmp.Or(settings.GetValues()[name], shared.GetValues()[name], need.GetDefault()))
+			return cmp.Or(originOf(text), strings.ToLower(text))
+		}
+		isOptional := need.Required != nil && !need.GetRequired()
+		if need.GetHost() && server(before) != server(after) && (server(before) != "" || isOptional) {
+			return true
+		}
 	}
-	return "", ""
+	return false
 }
 
 // checkRenewed returns *refused if the configuration has secrets among some credentials that it has not declared to be new.
@@ -142,11 +156,12 @@ func (r *managed) withoutOldCredentials(ctx context.Context, base *pb.Tenant, me
 	if base.GetHttp() == nil {
 		return message, nil
 	}
-	shared, err := sharedTarget(ctx, r.cluster, textOf(prior["destination"]))
+	destination, err := destinationOf(ctx, r.cluster, textOf(prior["destination"]))
 	if err != nil {
 		return nil, err
 	}
-	left := r.schema.originBound(base, message, shared.GetUrl())
+	shared := destination.GetHttp()
+	left := r.schema.originBound(base.GetHttp(), message.(*pb.Tenant).GetHttp(), shared, destination.GetPolicy().GetNeeds())
 	if r.schema.isLeftBehind(base, shared) && left == nil {
 		if left = r.schema.credentials(); !rotates(prior, plan) {
 			return nil, &refused{"http", fmt.Sprintf("the tenant's credentials were given for an earlier URL of the destination. Give those "+
@@ -174,11 +189,11 @@ func (a *attribute) isLeftBehind(tenant *pb.Tenant, shared *pb.HttpTarget) bool 
 		})
 }
 
-// sharedTarget returns the HTTP target of a tenant's destination, or nil if it has none or is a route.
-func sharedTarget(ctx context.Context, c *cluster, destination string) (*pb.HttpTarget, error) {
-	response, err := c.admin.GetDestination(ctx, &pb.GetDestinationRequest{Name: destination})
+// destinationOf returns a tenant's destination, or nil if that is a route.
+func destinationOf(ctx context.Context, c *cluster, name string) (*pb.Destination, error) {
+	response, err := c.admin.GetDestination(ctx, &pb.GetDestinationRequest{Name: name})
 	if status.Code(err) == codes.NotFound {
 		return nil, nil
 	}
-	return response.GetDestination().GetHttp(), err
+	return response.GetDestination(), err
 }

@@ -302,8 +302,10 @@ func (r *managed) updateOf(ctx context.Context, base proto.Message, config, prio
 	}
 	tenant, ok := base.(*pb.Tenant)
 	if !ok {
-		if leavesCredentials(config) {
-			err = r.schema.checkRenewed(r.schema.originBound(base, message, ""), config, prior, plan)
+		if before, ok := base.(*pb.Destination); ok && leavesCredentials(config) {
+			after := message.(*pb.Destination)
+			left := r.schema.originBound(before.GetHttp(), after.GetHttp(), nil, after.GetPolicy().GetNeeds())
+			err = r.schema.checkRenewed(left, config, prior, plan)
 		}
 		return values, message, err
 	}

@@ -89,11 +89,11 @@ func (t tenants) remove(ctx context.Context, c *cluster, values object) error {
 	if slices.Contains(removedPaths(values), "http") {
 		request.Remove = []string{"http"}
 	} else if withholdsEvents(tenant) {
-		shared, err := sharedTarget(ctx, c, destination)
+		place, err := destinationOf(ctx, c, destination)
 		if err != nil {
 			return err
 		}
-		if shared.GetUrl() != "" {
+		if place.GetHttp().GetUrl() != "" {
 			return leaveDisabled(ctx, c, destination, tenant)
 		}
 	}

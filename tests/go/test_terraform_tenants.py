@@ -162,6 +162,37 @@ async def test_a_tenants_credentials_stay_at_their_origin(tofu, client):
     assert after["given"].signing_secrets[0].encode() not in tofu.stored_bytes()
 
 
+async def test_a_first_host_value_does_not_get_the_stored_key(tofu, client):
+    """The vendor's default server had it until then."""
+    needs = {
+        "values.key": {},
+        "values.server": {"secret": False, "required": False, "host": True},
+    }
+    destination = {"name": "hosts", "needs": needs, "http": {"url": OLD}}
+    tenant = {"destination": DESTINATION, "name": "acme", "http": {"values": {"key": "old"}}}
+    shared = destination | {"name": "host", "http": {"url": OLD, "values": {"key": "old"}}}
+
+    def write():
+        tofu.write(destination={"d": destination, "shared": shared}, tenant={"t": tenant})
+
+    write()
+    tofu.apply()
+    for one in (tenant, shared):
+        one["http"]["values"]["server"] = "other.example"
+    shared["remove"] = ["credentials"]
+    write()
+    refused = refusals(tofu)
+    assert "http.values.key" in refused["t"] and "http.values.key" in refused["shared"]
+
+    for one in (tenant, shared):
+        one["http"]["values"]["key"], one["secrets_version"] = "new", 2
+    write()
+    tofu.apply()
+    wanted = {"key": "new", "server": "other.example"}
+    assert (await client.admin.get_tenant("hosts", "acme")).http.values == wanted
+    assert (await client.admin.get_destination("host")).http.values == wanted
+
+
 async def test_a_destination_moves_or_leaves_its_credentials(tofu, client):
     """A tenant whose key has stayed behind waits, also after a change of something else."""
     admin = client.admin
