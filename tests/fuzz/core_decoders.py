@@ -24,7 +24,6 @@ from spillway.broker.core.entry import (
     KEEP,
     REJECT,
     RETRY,
-    VERSION,
     VERSION_OF_ACCOUNTS,
     VERSION_OF_BLOCKS,
     VERSION_OF_DROPS,
@@ -270,7 +269,7 @@ def _entry_samples() -> tuple[bytes, ...]:
     first = queue.floor
     dead = next(key for key in stored() if key.startswith(rows.DEAD))
     every = Entry(
-        VERSION,
+        2,
         NOW + 5,
         [
             Enqueue("p", 7, [QUEUE, b"new\0\0"], [BODY, BODY], None, {1: Option(DUE, 0, b"", 0)}),
@@ -306,7 +305,7 @@ def _entry_samples() -> tuple[bytes, ...]:
         _dropping(),
         encode_entry(
             Entry(
-                VERSION,
+                2,
                 DUE,
                 [],
                 [Settle(token, 0, 0, REJECT, 0, "no")],
@@ -315,7 +314,7 @@ def _entry_samples() -> tuple[bytes, ...]:
         ),
         encode_entry(
             Entry(
-                VERSION,
+                2,
                 DUE,
                 [],
                 [Settle(token, 0, 0, EXTEND, DUE, "")],
@@ -397,7 +396,7 @@ def _state(data: bytes) -> None:
     shard.apply(
         INDEX,
         Entry(
-            VERSION,
+            2,
             NOW + 1,
             [
                 Enqueue("p", 7, [name], [BODY], None, {0: Option(0, 0, b"i" * 16, DUE)})
@@ -409,7 +408,7 @@ def _state(data: bytes) -> None:
     shard.apply(
         INDEX + 1,
         Entry(
-            VERSION,
+            2,
             NOW + 10**7,
             expires=[Expire(token, KEEP, DUE, "") for token in tokens],
             grants=[Grant(name, 1, DUE, 0) for name in names],

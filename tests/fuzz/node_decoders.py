@@ -18,9 +18,11 @@ from spillway.broker import config as config_module
 from spillway.broker.config import NodeConfig, load, members_of
 from spillway.broker.core import directory as d
 from spillway.broker.core.directory import Target
-from spillway.broker.core.entry import decode_entry, in_oldest_shape
+from spillway.broker.core.entry import decode_entry
+from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.policy import Limit, Policy, Retention, TenantPolicy
-from spillway.broker.core.scheduler import Consumer
+from spillway.broker.core.scheduler import Consumer, tallies
+from spillway.broker.core.scheduler.tallies import Tally
 from spillway.broker.datadir import claim
 from spillway.broker.errors import ConfigError, DataDirError, RequestError, Unavailable
 from spillway.broker.runtime.leasing.pacing import TURN_BYTES
@@ -50,7 +52,6 @@ from spillway.cluster.errors import WireInvalid
 from spillway.cluster.machine import Role
 from spillway.contract.limits import LEASE_MS_MAX, LEASE_MS_MIN
 from spillway.peer.v1.queue_view_pb2 import AckScope, Copies, ProduceRecordView, ProduceRequestView
-from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError, Message
 from spillway.v1.queue_service_pb2 import (
@@ -121,7 +122,7 @@ class Node:
             runtime.leader.records.staged = runtime.leader.inbox.take(TURN_BYTES)
             command = runtime.collect()
             if command is not None:
-                made = in_oldest_shape(runtime.leader.in_flight.entry)
+                made = runtime.leader.in_flight.entry
                 # See Settling.for_log.
                 logged = [
                     replace(one, reason="") if one.position == BEYOND else one
@@ -336,17 +337,11 @@ def _lease_samples() -> tuple[bytes, ...]:
 
 def _share(made: Node) -> Callable[[bytes], Awaitable[object]]:
     world = made.world
-    number = 0
 
     async def one(data: bytes) -> None:
-        nonlocal number
-        request = ShareRequest.FromString(data)
-        number += 1
-        request.number = number
         node = world.node
-        node.reports.receive(request).SerializeToString()
-        await node.reports.divide_limits()
-        (await node.reports.report()).SerializeToString()
+        await node.reports.follow(tallies.decode(data), None)
+        tallies.encode(await node.reports.tally())
         for name in (b"l", b"d", b"u"):
             node.storage_quotas.refusal(
                 node.context.policy(name), name, name + b"\0t", 10, 0, node.context.now_ms(), []
@@ -361,18 +356,14 @@ def _share(made: Node) -> Callable[[bytes], Awaitable[object]]:
 
 
 def _share_samples() -> tuple[bytes, ...]:
-    subjects = [
-        SharedSubject(subject=b"l", message_bytes=400, oldest_unix_ms=NOW - 5_000, demand=2.5),
-        SharedSubject(subject=b"l\0t", message_bytes=80, oldest_unix_ms=NOW - 5),
-        SharedSubject(subject=b"u", demand=1.0),
-        SharedSubject(subject=b"d", parked_until_unix_ms=NOW + 5_000),
-        SharedSubject(subject=b"d\0t", opened=True),
-    ]
-    return (
-        ShareRequest(
-            node_id="n2", number=1, subjects=subjects, asked=[b"l\0t", b"d\0t"]
-        ).SerializeToString(),
-    )
+    others = {
+        b"l": Tally(400, NOW - 5_000, 3, 3),
+        b"l\0t": Tally(80, NOW - 5, asked=1),
+        b"u": Tally(offered_load=1, weight=1),
+        b"d": Tally(tripped=1, until_ms=NOW + 5_000),
+        b"d\0t": Tally(reset=1, asked=1),
+    }
+    return (tallies.encode(others),)
 
 
 def _answers(kind: str) -> Callable[[], Any]:
@@ -661,9 +652,9 @@ def decoders() -> list[Decoder]:
         ),
         # gRPC itself refuses what it cannot parse
         Decoder(
-            "share-request",
+            "peer-reports",
             _of_node(_share),
-            (DecodeError,),
+            (CorruptEntry,),
             _share_samples(),
             (runtime + "peer_reports", runtime + "breakers"),
         ),

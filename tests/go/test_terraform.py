@@ -35,10 +35,9 @@ from spillway.contract.policy import Field
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
 
-from tests.go.tofu import MODULE, SOURCE, Tofu, started
+from tests.go.tofu import MODULE, SOURCE, Tofu
 from tests.go.toolchain import go
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster
-from tests.integration.cluster_process import ClusterProcesses
 from tests.protections import ALL_PROTECTIONS
 from tests.scripts import load
 from tests.waiting import until
@@ -1006,10 +1005,3 @@ def test_installing_and_the_providers_settings(
 
     tofu.write(settings | {"token": "not-a-token"}, token=token)
     assert "a token with an admin scope" in tofu.errors("plan")[0]["detail"]
-
-
-def test_a_cluster_that_may_ignore_fields_is_refused(provider: Path, tmp_path: Path) -> None:
-    with started(ClusterProcesses(tmp_path, 1, ["--feature-level-max", "4"]), 4) as nodes:
-        tofu = Tofu(tmp_path / "work", provider, SPILLWAY_ADDRESS=nodes.addresses[0])
-        tofu.write(destination={"d": {"name": "d"}})
-        assert "feature level 4" in tofu.errors("apply", "-auto-approve")[0]["detail"]

@@ -34,7 +34,6 @@ from spillway.broker.core.entry import (
     RETRY,
     SKIP,
     THROTTLED,
-    VERSION,
     VERSION_OF_ACCOUNTS,
     VERSION_OF_DROPS,
     VERSION_OF_HEADS,
@@ -183,7 +182,7 @@ class World:
     def commit(self, a: int, b: int, c: int) -> None:
         """Makes an entry of what was gathered, and applies it everywhere."""
         entry = Entry(
-            VERSION,
+            2,
             self.now,
             self.enqueues,
             self.settles,

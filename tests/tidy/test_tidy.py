@@ -20,7 +20,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
-from spillway.broker.core.features import LEVELS
+from spillway.broker.core.features import SINCE
 from spillway.client.files import catalog
 from spillway.peer.v1 import queue_view_pb2
 from spillway.v1 import simple_service_pb2
@@ -442,13 +442,13 @@ def test_every_definition_of_the_protocol_has_a_comment(tmp_path: Path) -> None:
 
 
 def test_the_page_about_upgrades_has_every_feature_level() -> None:
-    """docs/reference/upgrades.md lists every feature level with the version that introduced it."""
+    """docs/reference/upgrades.md lists each level that nodes write, with its first version."""
     told = re.findall(
         r"^\| (\d+) \| (\S+) \| .+ \|$",
         (ROOT / "docs/reference/upgrades.md").read_text(),
         re.MULTILINE,
     )
-    assert told == [(str(number), level.since) for number, level in LEVELS.items()]
+    assert told == [(str(level), version) for level, version in SINCE.items()]
 
 
 def test_the_page_about_metrics_has_every_metric() -> None:

@@ -11,7 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 
-from spillway.broker.core.features import LEVEL_MAX, LEVELS
+from spillway.broker.core.features import BASELINE, LEVEL_MAX, SINCE
 from spillway.client import (
     Client,
     ClusterStatus,
@@ -22,7 +22,7 @@ from spillway.contract.version import VERSION
 
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.traffic import Traffic, settled, traffic
-from tests.upgrade.processes import exchange
+from tests.upgrade.processes import at_level, exchange
 from tests.upgrade.release import ROOT, Release
 from tests.waiting import until
 
@@ -107,7 +107,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
                         f"the cluster stays at feature level {previous.level}, the highest "
                         f"supported by: n3 (version {previous.version})"
                     )
-                    newer = LEVELS[previous.level + 1].since
+                    newer = SINCE[previous.level + 1]
                     assert problem.remedy.startswith(
                         f"run version {newer} or newer "
                     ) and problem.remedy.endswith("lower feature_level_max")
@@ -204,3 +204,39 @@ async def test_an_upgrade_is_taken_back(previous: Release, cluster: Make) -> Non
             previous.run(processes.nodes[node_id])
             await exchange(processes, processes.nodes[node_id], crash=node_id == "n2")
             await flows(flow)
+
+
+async def test_a_node_among_too_old_ones_can_go_back(previous: Release, cluster: Make) -> None:
+    """It refuses them, and writes nothing. Started all at once, the nodes raise their data."""
+    processes, held = cluster(), ["--feature-level-max", str(BASELINE - 1)]
+    plain = {node_id: node.argv for node_id, node in processes.nodes.items()}
+
+    def choose(node: NodeProcess, *, old: bool) -> None:
+        node.argv = plain[node.node_id] + held * old
+        node.env = previous.env if old else {}
+
+    for node in processes.nodes.values():
+        choose(node, old=True)
+    await asyncio.to_thread(processes.start)
+    node = processes.nodes["n1"]
+    async with Client(processes.addresses) as client, traffic(client) as flow:
+        await flows(flow)
+        assert await asyncio.to_thread(node.stop) == 0
+        choose(node, old=False)
+        node.start()
+
+        async def refuses() -> bool:
+            return "first upgrade every node to" in node.text()
+
+        await until(refuses, "n1 says what to do")
+        await flows(flow)
+        choose(node, old=True)
+        await exchange(processes, node)
+        await flows(flow)
+
+        for node in processes.nodes.values():
+            await asyncio.to_thread(node.kill)
+            choose(node, old=False)
+        await asyncio.to_thread(processes.start)
+        await at_level(client, LEVEL_MAX)
+        await flows(flow)

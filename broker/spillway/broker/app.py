@@ -128,15 +128,10 @@ PEER_OPTIONS = [
 class App:
     """Builds the parts of one node's process, and starts and stops them."""
 
-    def __init__(
-        self, config: NodeConfig, process: Process = ONLY, shards_of_older: int = 0
-    ) -> None:
-        """Opens the stores. `shards_of_older` is the number of shards to assume for peers whose
-        version does not report one; with 0, they are taken to agree. Raises DataDirError,
-        StoreRefused, StorageFailed or ConfigError."""
+    def __init__(self, config: NodeConfig, process: Process = ONLY) -> None:
+        """Opens the stores. Raises DataDirError, StoreRefused, StorageFailed or ConfigError."""
         self.config = config
         self.process = process
-        self._shards_of_older = shards_of_older
         self.ending = asyncio.Event()
         """Is set when the process is to stop."""
         self.removed = False
@@ -208,12 +203,7 @@ class App:
                 f"node {config.node_id!r} was removed from cluster {config.cluster!r}; its data "
                 "can no longer be used: start it with --join and an empty data_dir"
             )
-        if (
-            not config.join
-            and len(members) == 1
-            and self._blank()
-            and features.known(config.feature_level_max).high >= features.MEMBERS
-        ):
+        if not config.join and len(members) == 1 and self._blank():
             # A node that founds a cluster alone chooses its identity now, so that clients never see
             # it without one.
             self.journal.change_node(cluster_id=secrets.token_hex(8))
@@ -241,7 +231,7 @@ class App:
             raise
 
         self._history_file = HistoryFile(
-            folder, node.shards.history, process.of, lambda: node.meta.feature(features.COUNTS)
+            folder, node.shards.history, process.of, lambda: node.meta.feature(features.BASELINE)
         )
         self._history_file.load()
         # That job saves the history every five minutes. Without this, only a clean stop would save
@@ -351,9 +341,9 @@ class App:
 
     @property
     def divisible(self) -> bool:
-        """Whether the node is a member of a cluster whose nodes may have several processes."""
+        """Whether the node is a member of a cluster, and no older version can open its data."""
         return (
-            self.node.meta.feature(features.PROCESSES)
+            self.node.meta.feature(features.BASELINE)
             and self.config.node_id in self.node.meta.directory.members
         )
 
@@ -457,17 +447,16 @@ class App:
         if why := features.refusal(peer.feature_level or features.LEVEL_MIN, self.node.levels.own):
             self.host.fatal(StoreRefused(why))
             return why
-        if (shards := peer.shard_count or self._shards_of_older) not in (0, self.config.shards):
+        levels = features.Range(peer.feature_min, peer.feature_max)
+        if why := features.peer_refusal(self.node.meta.directory.level, levels):
+            return f"node {peer.node_id!r}: {why}"
+        if peer.shard_count != self.config.shards:
             return (
-                f"node {peer.node_id!r} has {shards} shards, and node {self.config.node_id!r} has "
-                f"{self.config.shards}: start the new node with the same --shards as the existing "
-                "node"
+                f"node {peer.node_id!r} has {peer.shard_count} shards, and node "
+                f"{self.config.node_id!r} has {self.config.shards}: start the new node with the "
+                "same --shards as the existing node"
             )
-        why = features.refusal(
-            self.node.meta.directory.level,
-            features.reported_levels(peer.feature_min, peer.feature_max),
-        )
-        return why and f"node {peer.node_id!r}: {why}"
+        return ""
 
     def _keep_level(self, level: int) -> None:
         """Writes a feature level into `node.json`, so that a version which cannot read the data

@@ -427,8 +427,8 @@ def validate(config: NodeConfig) -> NodeConfig:
     _require(
         config,
         "feature_level_max",
-        config.feature_level_max in (0, *range(features.LEVEL_MIN, features.LEVEL_MAX + 1)),
-        f"0, or {features.LEVEL_MIN} to {features.LEVEL_MAX}",
+        config.feature_level_max in (0, *range(features.BASELINE, features.LEVEL_MAX + 1)),
+        f"0, or {features.BASELINE} to {features.LEVEL_MAX}",
     )
 
     _require(

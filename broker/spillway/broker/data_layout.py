@@ -78,12 +78,12 @@ def processes_in(config: NodeConfig) -> int:
 
 
 def divisible(config: NodeConfig) -> bool:
-    """Returns whether the node is part of a cluster whose feature level allows several processes
-    for a node. Raises DataDirError or StoreRefused."""
+    """Returns whether the node is part of a cluster whose data has been raised. Until then its old
+    version may have to open the directory again. Raises DataDirError or StoreRefused."""
     path = datadir.claim(config)
     if _numbers(path) != (1, 1) or folder_of(path, 1).exists():
         return True
-    return datadir.format_of(path) >= features.PROCESSES and has_taken_part(config)
+    return datadir.format_of(path) >= features.BASELINE and has_taken_part(config)
 
 
 def has_taken_part(config: NodeConfig) -> bool:

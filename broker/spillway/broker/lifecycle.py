@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import signal
 import sys
 import threading
@@ -26,7 +27,6 @@ from spillway.broker.app import App
 from spillway.broker.banner import greet
 from spillway.broker.companions import Companions
 from spillway.broker.config import NodeConfig, check_ports
-from spillway.broker.core import features
 from spillway.broker.errors import ConfigError, DataDirError
 from spillway.broker.exit_codes import EXIT_CONFIG, EXIT_DATA, EXIT_REMOVED
 from spillway.broker.ports import check_free
@@ -37,6 +37,7 @@ from spillway.cluster.errors import StorageFailed, StoreRefused
 from spillway.cluster.raft.host import end_process
 from spillway.contract.processes import ONLY, Process, address_of, process_id
 from spillway.primitives.cancelling import cancel_all
+from spillway.primitives.waiting import wait_until
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
 
 try:
@@ -46,8 +47,6 @@ except ImportError:
 
 log = logging.getLogger(__name__)
 
-# How long a node that is otherwise ready waits for its cluster to reach the level for processes.
-LEVEL_SECONDS = 10.0
 POLL_SECONDS = 0.05
 # A process that takes longer to stop ends as if it were killed, which loses nothing. The Helm chart
 # leaves it this long.
@@ -66,7 +65,7 @@ def run_alone(config: NodeConfig, shards_named: bool, companions: Companions | N
             serving_probes(probes, config.probe_listen) if config.probe_listen else nullcontext(),
             data_layout.locked(config),
         ):
-            resolved, _ = await with_shards(config, shards_named)
+            resolved = await with_shards(config, shards_named)
             probes.reset(started=data_layout.processes_in(resolved) > 1)  # see NodeProbes.prepares
             # If the node ran several processes before, this gathers their shards. `App` opens only
             # one pair of stores, and would miss the others.
@@ -186,12 +185,11 @@ async def _serve_probes(probes: NodeProbes, config: NodeConfig) -> int:
 
 
 async def _prepare(config: NodeConfig, shards_named: bool, wanted: int, probes: NodeProbes) -> int:
-    """Divides the stores among as many processes as the node can have now. Returns the exit
+    """Divides the stores among as many processes as the node can have. Returns the exit
     code."""
     # The startup probe passes from now on, as waiting for the cluster may outlast it.
     probes.prepares()
-    # `shards_of_older` is the number of shards to assume for nodes too old to report theirs.
-    config, shards_of_older = await with_shards(config, shards_named)
+    config = await with_shards(config, shards_named)
     count = min(wanted, config.shards)
     if count < wanted:
         log.warning(
@@ -210,19 +208,11 @@ async def _prepare(config: NodeConfig, shards_named: bool, wanted: int, probes: 
 
     if not data_layout.divisible(config):
         log.info("this node starts its %d processes once its cluster has formed", count)
-        app = App(config, shards_of_older=shards_of_older)
+        app = App(config)
         if await _run(app, probes.of[0], partial(_await_level, app), clients=False):
             return EXIT_REMOVED if app.removed else 0
         for number in STOPS:
             signal.signal(number, signal.SIG_DFL)
-        if not data_layout.divisible(config):
-            log.warning(
-                "this node runs one process instead of %d, because its cluster is below feature "
-                "level %d: upgrade every node, then restart this node",
-                count,
-                features.PROCESSES,
-            )
-            return 0
 
     # This also forgets the last beat of the `App` above. Otherwise the supervisor would take a long
     # copy of shards for a hang, and kill it.
@@ -232,17 +222,8 @@ async def _prepare(config: NodeConfig, shards_named: bool, wanted: int, probes: 
 
 
 async def _await_level(app: App) -> None:
-    """Waits until the node may have several processes, or until it is plain that it may not."""
-    waited = 0.0
-    while (
-        waited < LEVEL_SECONDS
-        and not app.node.levels.is_limited_below(features.PROCESSES)
-        and not app.divisible
-    ):
-        await asyncio.sleep(POLL_SECONDS)
-        # Only time in touch with the meta group's leader (`app.led`) counts, as the level cannot
-        # rise without one.
-        waited += POLL_SECONDS * app.led
+    """Waits until the node may have several processes."""
+    await wait_until(lambda: app.divisible, math.inf, POLL_SECONDS)
 
 
 async def _serve(

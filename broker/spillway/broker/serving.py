@@ -291,7 +291,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         ),
         messages,
         QueueListHandler(meta_leader, shards),
-        StuckQueueHandlers(meta_leader, shards, breakers, node.levels, now_ms),
+        StuckQueueHandlers(meta_leader, shards, breakers, now_ms),
         dead_letters,
         TopTenants(meta_leader, shards),
         WatermarkHandler(meta_leader, shards, now_ms),
@@ -361,7 +361,6 @@ def cluster_service(node: Node, peer: bool = False) -> ClusterService:
         view,
         node.placement,
         node.joining,
-        node.levels,
         node.status,
         node.leaders,
         node.links,
@@ -406,9 +405,7 @@ def incident_service(node: Node) -> IncidentService:
 
 def member_service(node: Node) -> MemberService:
     """Returns MemberService, which is for other nodes only."""
-    return MemberService(
-        node.meta, node.members, node.joining, node.levels, node.leaders, node.links
-    )
+    return MemberService(node.meta, node.members, node.joining, node.leaders, node.links)
 
 
 def _leaders(node: Node, peer: bool) -> tuple[MetaLeader, ShardLeaders]:
@@ -421,4 +418,4 @@ def _leaders(node: Node, peer: bool) -> tuple[MetaLeader, ShardLeaders]:
 def _sealer_of(node: Node, *, dry_run: bool) -> Sealer:
     config = node.context.config
     roles = AwsRoles(lambda: node.meta.directory, config.aws_principal, dry_run=dry_run)
-    return Sealer(config.seal_public_key, node.meta.require, roles)
+    return Sealer(config.seal_public_key, roles)

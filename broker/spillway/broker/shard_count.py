@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
-from typing import NamedTuple
 
 import grpc
 import msgspec
@@ -34,22 +33,13 @@ ASK_SECONDS, AGAIN_SECONDS = 2.0, 0.5
 ASKED_MAX = 7
 
 
-class ResolvedShards(NamedTuple):
-    """Holds the settings with their number of shards."""
-
-    config: NodeConfig
-    of_older: int = 0
-    """The number to assume for nodes whose version does not report theirs. With 0, they are taken
-    to have the same as this node."""
-
-
-async def with_shards(config: NodeConfig, named: bool) -> ResolvedShards:
+async def with_shards(config: NodeConfig, named: bool) -> NodeConfig:
     """Completes the settings. Unless they have `named` a number, takes that of the data directory,
     else that of the node's cluster, else the default for each process. Raises ConfigError,
     DataDirError or StoreRefused."""
     stored = datadir.shards_in(config)
     if stored and not _is_unused(msgspec.structs.replace(config, shards=stored)):
-        return ResolvedShards(config if named else msgspec.structs.replace(config, shards=stored))
+        return config if named else msgspec.structs.replace(config, shards=stored)
 
     reported = config.shards if named else await _of_cluster(config)
     # Unless it is `named`, `config.shards` is the default for one process.
@@ -62,9 +52,7 @@ async def with_shards(config: NodeConfig, named: bool) -> ResolvedShards:
             raise DataDirError(
                 f"data_dir {config.data_dir} cannot be written: {error.strerror}"
             ) from None
-    return ResolvedShards(
-        msgspec.structs.replace(config, shards=shards), 0 if reported else config.shards
-    )
+    return msgspec.structs.replace(config, shards=shards)
 
 
 def _is_unused(config: NodeConfig) -> bool:

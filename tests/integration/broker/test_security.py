@@ -32,7 +32,7 @@ from spillway.client import Client, NotFound, PermissionDenied, SendTimeout, Tok
 from spillway.cluster.transport.grpc import PROTOCOL
 from spillway.peer.v1.peer_service_pb2 import ExchangeRequest, FetchSnapshotRequest, Hello
 from spillway.peer.v1.peer_service_pb2_grpc import PeerServiceStub
-from spillway.peer.v1.share_service_pb2 import ShareRequest
+from spillway.peer.v1.share_service_pb2 import PoolRequest
 from spillway.peer.v1.share_service_pb2_grpc import ShareServiceStub
 from spillway.v1 import admin_service_pb2 as admin
 from spillway.v1 import cluster_service_pb2 as pb
@@ -204,8 +204,8 @@ async def test_a_peer_that_says_it_is_another_one_is_refused(tmp_path: Path, sta
                 "its certificate names 'n3'",
             ),
             (
-                lambda: ShareServiceStub(channel).Share(
-                    ShareRequest(node_id="n2", number=1), timeout=10
+                lambda: ShareServiceStub(channel).Pool(
+                    PoolRequest(process_id="n2", number=1), timeout=10
                 ),
                 "the request says .*? 'n2'",
             ),

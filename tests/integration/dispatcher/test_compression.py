@@ -10,16 +10,12 @@ import json
 import threading
 import zlib
 from base64 import b64encode
-from contextlib import closing
 
-import grpc
 import pytest
 from spillway.client import Batch, Client, Destination, HttpTarget, InvalidArgument, Record
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
 from spillway.dispatcher.http.sender import GZIP_INLINE_BYTES_MAX
-from spillway.v1 import admin_service_pb2 as pb
-from spillway.v1.admin_service_pb2_grpc import AdminServiceStub
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import SECONDS_MAX
@@ -172,15 +168,3 @@ async def test_other_codings_are_refused(node):
             await client.admin.create_destination(
                 Destination("br", http=HttpTarget("https://receiver.example/", compression="br"))
             )
-
-
-def test_it_is_refused_below_feature_level_5(tmp_path):
-    with (
-        closing(one_node(tmp_path, "--feature-level-max", "4")) as running,
-        grpc.insecure_channel(next(running)) as channel,
-    ):
-        request = pb.CreateDestinationRequest(
-            destination={"name": "d", "http": {"url": "https://a.example/", "compression": "gzip"}}
-        )
-        with pytest.raises(grpc.RpcError, match=r"http\.compression: .* needs 5"):
-            AdminServiceStub(channel).CreateDestination(request, timeout=SECONDS_MAX)

@@ -20,7 +20,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from spillway.broker.core import drops
-from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, Entry, HeadsEntry
+from spillway.broker.core.entry import CopyPlan, Enqueue, Entry, HeadsEntry
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.queue_names import INTERNAL_DESTINATION
 from spillway.v1.admin_service_pb2 import ListStuckQueuesRequest
@@ -45,11 +45,9 @@ class Ledger:
         self.records: list[tuple[Subject, CopyPlan | None]] = []
         self.redriven: Counter[Subject] = Counter()
         self.violations: Counter[tuple[Subject, str]] = Counter()  # by subject and action
-        self.too_early = False  # a record came before the feature level at which drops are counted
 
     def follow(self, entry: Entry, out: Outcome) -> None:
         """Notes a committed entry."""
-        self.too_early |= bool(entry.enqueues) and entry.version < VERSION_OF_DROPS
         for number, batch in enumerate(entry.enqueues):
             # The record of a copy was noted in the shard that it comes from.
             if batch.copies is None:

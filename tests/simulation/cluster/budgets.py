@@ -64,11 +64,10 @@ def skipped(world: World, stored: Container[tuple[bytes, bytes]]) -> set[tuple[b
         )
         for _, command in observer.log.values():
             counted.update(dict(decode_entry(command).overflows))
-        unnamed = counted.pop(FULL.encode(), 0)  # before the feature level had risen
-        if counted - missed or counted.total() + unnamed != missed.total():
+        if counted != +missed:
             raise Violation(
                 "budget",
-                f"shard {number} has skipped {missed}, and counted {counted} and {unnamed} more",
+                f"shard {number} has skipped {missed}, and counted {counted}",
             )
         world.counts["copies skipped"] += missed.total()
         for node in () if world.options.erasures else world.nodes.values():

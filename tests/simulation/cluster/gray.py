@@ -154,7 +154,6 @@ class GrayWorld(World):
                 operator=False,
                 success=1.0,
                 hang=0.0,
-                counted=True,
                 busy=plot.fault == "hard work",
                 audit_every=256,
             ),

@@ -27,7 +27,7 @@ def watch(world: World) -> None:
             observer = world.observers[number]
             has_looked = (
                 runtime.leading
-                and runtime.leader._knows_placement
+                and runtime.leader._may_propose
                 and runtime.number not in runtime._process.unscheduled
             )
             if (

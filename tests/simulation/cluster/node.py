@@ -16,7 +16,7 @@ from unittest.mock import patch
 
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.admission import accounts, controller
-from spillway.broker.core.features import LEVEL_MIN, PROCESSES
+from spillway.broker.core.features import BASELINE, LEVEL_MIN
 from spillway.broker.core.scheduler import merging, pairing
 from spillway.broker.core.shard import (
     counts,
@@ -27,13 +27,13 @@ from spillway.broker.core.shard import (
     retained_sizes,
 )
 from spillway.broker.core.shard import queues as queues_module
+from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.cpu import rounds
 from spillway.broker.runtime.jobs import expansion_job, id_indexes, upkeep
 from spillway.broker.runtime.jobs.erasure import feed
 from spillway.broker.runtime.leasing import on_demand, pacing
 from spillway.broker.runtime.node import Node
 from spillway.broker.runtime.peers import lease_proxy, links, tenant_cache
-from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.process import disk
 from spillway.broker.runtime.replica import id_index
 from spillway.broker.runtime.replica import shard as shard_module
@@ -277,7 +277,7 @@ class SimNode:
         """Cuts the node's power, and starts it with another number of processes. Returns False if
         that is not possible now."""
         world, family = self.world, self.family
-        if count == len(family) or self.level < PROCESSES or any(one.damaged for one in family):
+        if count == len(family) or self.level < BASELINE or any(one.damaged for one in family):
             return False
 
         for one in family:
@@ -477,7 +477,7 @@ class SimNode:
             events.start()
         if options.changes:
             # The world's operator changes the groups.
-            node.balance.run = _follow(node.members)  # type: ignore[method-assign]
+            node.balance.run = _follow(node)  # type: ignore[method-assign]
         self._watch()
 
     def _keep_level(self, level: int) -> None:
@@ -660,12 +660,15 @@ class SimNode:
         self.stop()
 
 
-def _follow(members: Members) -> Any:
-    """Replaces the balance: takes no steps, and only keeps up with who the nodes are."""
+def _follow(node: Node) -> Any:
+    """Replaces the balance: moves no replicas, and only keeps up with the nodes and their level."""
 
     async def run() -> None:
         while True:
-            members.follow()
+            node.members.follow()
+            if node.meta.leading:
+                with suppress(Unavailable):
+                    await node.levels.raise_level()
             await asyncio.sleep(0.25)
 
     return run

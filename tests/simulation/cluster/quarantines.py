@@ -48,7 +48,6 @@ class QuarantineWorld(World):
             subscriptions=False,
             tenants=False,
             operator=True,
-            counted=True,
             logs=True,
         )
         super()._plan()

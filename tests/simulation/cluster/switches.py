@@ -86,7 +86,7 @@ class Switcher(Operator):
                 if (
                     node.started
                     and node.node.meta.leading
-                    and node.node.meta.feature(features.LINKS)
+                    and node.node.meta.feature(features.BASELINE)
                 ):
                     link = Link(
                         f"{self.rnd.getrandbits(48):x}",
@@ -141,7 +141,7 @@ class Switcher(Operator):
         self,
         sent: Sent,
         stored: Container[tuple[bytes, bytes]],
-        left_out: dict[tuple[str, bytes], int] | None,
+        left_out: dict[tuple[str, bytes], int],
     ) -> None:
         """Checks a record against each switch that was confirmed before it was acknowledged, and
         not touched until then. If it was under way for long, it must have been sent after the
@@ -169,9 +169,9 @@ class Switcher(Operator):
                             f"{sent.acknowledged_at - confirmed:.3f} s after its switch was "
                             "confirmed",
                         )
-                    if left_out is not None and (
-                        told := left_out.get((target, record.message.payload))
-                    ) not in (reasons or (None, drops.OVER_QUOTA)):
+                    if (told := left_out.get((target, record.message.payload))) not in (
+                        reasons or (None, drops.OVER_QUOTA)
+                    ):
                         raise Violation(
                             "balance" if told is None else "switch",
                             f"{record.message.payload[:30]!r} is counted with the "

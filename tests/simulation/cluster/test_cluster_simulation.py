@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.core.errors import CorruptEntry
-from spillway.broker.core.features import BLOCKS
+from spillway.broker.core.features import LEVEL_MAX
 
 from tests.simulation.__main__ import REPLAY, some
 from tests.simulation.cluster.mutations import SEEN, checker_of
@@ -78,15 +78,11 @@ def test_evicted_dead_letters_are_accounted_for_whatever_fails() -> None:
     assert any(World(seed, options).run()["dead letters evicted"] for seed in range(5, 35))
 
 
-@pytest.mark.parametrize("upgrade_at", [0.3, 1.0])
-def test_retained_messages_add_up_below_the_level_of_blocks_and_across_it(
-    upgrade_at: float,
-) -> None:
+def test_retained_messages_add_up_across_an_upgrade() -> None:
     options = Options(
         tenants=True,
         tight_retention=True,
-        upgrade_at=upgrade_at,
-        counted=True,
+        upgrade_at=0.3,
         dedup=0.3,
         seconds=4.0,
         messages=30,
@@ -97,7 +93,7 @@ def test_retained_messages_add_up_below_the_level_of_blocks_and_across_it(
     )
     world = World(1, options)
     assert world.run()["retained messages checked"]
-    assert {node.level >= BLOCKS for node in world.nodes.values()} == {upgrade_at < 1}
+    assert {node.level for node in world.nodes.values()} == {LEVEL_MAX}
 
 
 OPTING_OUT = Options(

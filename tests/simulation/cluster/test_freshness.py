@@ -10,7 +10,7 @@ from typing import Any
 
 import grpc
 import pytest
-from spillway.broker.core.features import LEVEL_MAX, PROCESSES
+from spillway.broker.core.features import BASELINE, LEVEL_MAX
 from spillway.broker.runtime.membership.freshness import (
     GONE_SECONDS,
     LEADERLESS,
@@ -47,7 +47,7 @@ class Scene(World):
         for node in self.nodes.values():
             node.start()
         assert self._run_until(
-            30, lambda: all(node.level >= PROCESSES for node in self.nodes.values())
+            30, lambda: all(node.level >= BASELINE for node in self.nodes.values())
         )
         for name in self.names:
             self.later(0, partial(self.nodes[name].regroup, 2))

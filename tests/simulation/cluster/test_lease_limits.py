@@ -7,9 +7,9 @@ import math
 from functools import partial
 
 import pytest
-from spillway.broker.core import features
 from spillway.broker.core.breaker_states import PROBERS
 from spillway.broker.core.scheduler.permit_pool import lending_shard
+from spillway.broker.runtime.limits.permit_borrower import PermitBorrower
 from spillway.client import Destination, Record
 
 from tests.simulation.cluster.lease_limits import LimitsWorld, Load
@@ -34,10 +34,9 @@ def test_a_limit_is_kept_and_used(load: Load, most: int) -> None:
     assert {run.shard for _, run in world.began[: 2 * load.events // 3]} == set(world.observers)
 
 
-def test_a_cluster_with_older_nodes_divides_its_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Below the feature level of permits each process takes at least one lease, and the checker
-    notices that."""
-    monkeypatch.setattr(features, "PERMITS", features.LEVEL_MAX + 1)
+def test_the_checker_notices_a_limit_without_permits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each process then takes at least one lease."""
+    monkeypatch.setattr(PermitBorrower, "follow_cluster", lambda self: None)
     with pytest.raises(Violation, match="leases are out"):
         LimitsWorld(1, Load(processes=1, limit=2)).run()
 

@@ -1,12 +1,11 @@
-"""Holds a cluster below the feature level of blocks, and upgrades it while it works."""
+"""Holds a cluster at the feature level of the last release, and upgrades it while it works."""
 
 from __future__ import annotations
 
 from functools import partial
 from typing import TYPE_CHECKING
 
-from spillway.broker.core import features, rows
-from spillway.broker.core.entry import VERSION_OF_BLOCKS
+from spillway.broker.core import features
 from spillway.broker.core.shard import Shard
 
 from tests.simulation.cluster.violation import Violation
@@ -16,16 +15,6 @@ if TYPE_CHECKING:
     from tests.simulation.cluster.world import World
 
 RESTART_SECONDS = 0.1  # between the restarts of two processes
-KINDS_OF_BLOCKS = (
-    rows.LOG_BLOCKS,
-    rows.LOG_BLOCK_IDS,
-    rows.DEDUP_BLOCK,
-    rows.RETAINED_BLOCK,
-    rows.RETAINED_JOURNAL,
-    rows.RETAINED_PAGE,
-    rows.RETAINED_SIZE,
-    rows.RETAINED_NAME,
-)
 
 
 class Upgrade:
@@ -33,7 +22,7 @@ class Upgrade:
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.level_max = features.BLOCKS - 1 if world.options.upgrade_at else 0
+        self.level_max = features.BASELINE if world.options.upgrade_at else 0
 
     def plan(self) -> None:
         """Sets the time of the upgrade, if the run has one."""
@@ -54,8 +43,5 @@ class Upgrade:
 
     def check(self, state: Shard) -> None:
         """Checks that nothing of the new level is written before the upgrade."""
-        if self.level_max and (
-            state.version >= VERSION_OF_BLOCKS
-            or any(any(state.view.scan(kind, rows.prefix_end(kind), 1)) for kind in KINDS_OF_BLOCKS)
-        ):
-            raise Violation("upgrade", f"a shard has blocks at feature level {self.level_max}")
+        if self.level_max and any(counters.evicted for counters in state.counters.values()):
+            raise Violation("upgrade", f"dead letters are evicted at level {self.level_max}")

@@ -8,7 +8,7 @@ import random
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from spillway.broker.core.entry import VERSION_OF_DROPS, Entry
+from spillway.broker.core.entry import Entry
 from spillway.broker.core.erasure import DROPPED
 from spillway.broker.core.outbox import decode_outbox_record
 from spillway.broker.core.queue_names import OUTBOX
@@ -34,7 +34,7 @@ def accepted_in(entry: Entry, out: Outcome) -> Bill:
     """Returns the new events of a committed entry, and their bytes."""
     bill = Bill()
     for batch, repeated, sequences in zip(entry.enqueues, out.enqueued, out.sequences, strict=True):
-        if batch.copies is not None or repeated < 0 or entry.version < VERSION_OF_DROPS:
+        if batch.copies is not None or repeated < 0:
             continue
         for position in range(repeated, len(batch.queues)):
             name, body = batch.queues[position], batch.bodies[position]

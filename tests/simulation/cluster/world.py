@@ -8,7 +8,6 @@ run depends only on its seed.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import random
 from collections import Counter
@@ -20,7 +19,7 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import entry as e
 from spillway.broker.core.admission import prices
-from spillway.broker.core.features import DELIVERY_LOG, DROPS, PROCESSES
+from spillway.broker.core.features import BASELINE
 from spillway.broker.core.queue_names import OUTBOX, destination_of
 from spillway.broker.core.shard.retained import REPLAYED
 from spillway.broker.runtime.leasing import pacing
@@ -205,12 +204,8 @@ class Options:
     logs: bool = False
     """Whether destinations keep a log of deliveries, which is read and checked in the end."""
 
-    counted: bool = False
-    """Whether clients begin only at the feature level at which drops are counted. The balance of
-    outcomes cannot be checked otherwise."""
-
     upgrade_at: float = 0.0
-    """If not 0, nodes stay below the feature level of blocks for this part of the run."""
+    """If not 0, nodes stay at the feature level of the last release for this part of the run."""
     tight_retention: bool = False
     """Whether retained messages expire or are evicted within the run, and a few fill a block."""
 
@@ -249,16 +244,6 @@ class Options:
             seconds=self.seconds + 4,
             pause=max(self.pause, 0.3),
             messages=max(self.messages, 60),
-        )
-
-    def with_counts(self, seed: int) -> Options:
-        """Adds that from 1,000,000 on, in most seeds. The others have records under way while the
-        level rises."""
-        return replace(
-            self,
-            counted=seed >= 1_000_000
-            and not self.changes
-            and random.Random(f"with counts {seed}").random() < 0.9,
         )
 
     def with_logs(self, seed: int) -> Options:
@@ -487,7 +472,6 @@ class World:
             .with_subscriptions(seed)
             .with_searches(seed)
             .with_scarcity(seed)
-            .with_counts(seed)
             .with_forgetting(seed)
             .with_scattering(seed)
         )
@@ -892,12 +876,6 @@ class World:
         ready = [False]
 
         async def prepare() -> None:
-            while any(one.policy.delivery_log for one in self.destinations) and not self.can_log():
-                await asyncio.sleep(0.05)
-            while self.options.counted and not all(
-                node.started and node.level >= DROPS for node in self.nodes.values()
-            ):
-                await asyncio.sleep(0.05)
             await self.operator.create(self.destinations, self.routes)
             if self.options.tenants:
                 await self.tenants.prepare()
@@ -913,7 +891,7 @@ class World:
             raise Violation("progress", f"no cluster after {FORM_SECONDS:.0f} s")
         if self.options.processes > 1:
             self._run_until(
-                FORM_SECONDS, lambda: all(node.level >= PROCESSES for node in self.nodes.values())
+                FORM_SECONDS, lambda: all(node.level >= BASELINE for node in self.nodes.values())
             )
             for name in self.names:
                 self.later(
@@ -949,10 +927,6 @@ class World:
         self._run_until(self.options.seconds)
         self._heal()
         self._final()
-
-    def can_log(self) -> bool:
-        """Returns whether all nodes know that the feature level allows logs of deliveries."""
-        return all(node.started and node.level >= DELIVERY_LOG for node in self.nodes.values())
 
     def _all_admitted(self) -> bool:
         """Returns whether every node is in the meta group, which only seven have founded."""
@@ -1140,9 +1114,8 @@ class World:
         self.configurations.final()
         if self.options.logs:
             self._check_log()
-        if self._counts_drops():
-            self._check_balance()
-            self._check_usage()
+        self._check_balance()
+        self._check_usage()
         self.counts["runs"] += 1
         self.trace("end", "", f"{sorted(self.counts.items())}")
 
@@ -1161,9 +1134,6 @@ class World:
             for shard, token in self.given
             for sequence in self.observers[shard].naive.leases[token].run
         }
-
-    def _counts_drops(self) -> bool:
-        return not any(observer.ledger.too_early for observer in self.observers.values())
 
     def _check_balance(self) -> None:
         auditor = Auditor(self)
@@ -1297,7 +1267,7 @@ class World:
             if self.eraser.may_lose(sent):
                 continue
             if self.options.subscriptions and sent.record.destination in self.targets:
-                self.switcher.check(sent, stored, left_out if self._counts_drops() else None)
+                self.switcher.check(sent, stored, left_out)
                 continue
             for target in self.targets.get(sent.record.destination, (sent.record.destination,)):
                 if not stored[

@@ -320,19 +320,6 @@ class DispatcherWorld(World):
         )
 
     def _check_log(self) -> list[Delivery]:
-        """Only a destination that was created before the feature level had risen may lack a log."""
-        meta = max(
-            (node.node.meta for node in self.nodes.values()),
-            key=lambda meta: meta.rows.applied_index,
-        )
-        self.unlogged = {
-            name
-            for name in self.unlogged
-            if (known := meta.get(name)) is None or not known.policy.logs
-        }
-        self.counts["destinations too early for a log"] += sum(
-            meta.get(name) is not None for name in self.unlogged
-        )
         records = super()._check_log()
         log_checkers.statuses(self, records)
         return records
@@ -549,8 +536,6 @@ class _Operator(OperatingApplication):
         world, scene = self.world, self.world.scene
         async with self.client() as client:
             for site in scene.sites:
-                if not world.can_log():
-                    world.unlogged.add(site.name)
                 await self._until_done(
                     partial(client.admin.create_destination, _destination(world, site))
                 )

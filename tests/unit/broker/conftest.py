@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from spillway.broker.core.features import LEVEL_MAX
 from spillway.v1.admin_service_pb2 import CreateDestinationRequest
 
 from tests.unit.broker.hub import hub as hub
@@ -27,10 +26,8 @@ def admits():
 
 @pytest.fixture
 async def leader(tmp_path, admits):
-    """Provides a node that leads everything at the newest feature level, and follows the settings
-    of tenants. "d" has a URL, and nothing that needs a feature level, so a test may lower that."""
+    """Provides a node that leads everything, and follows the settings of tenants. "d" has a URL."""
     made = World(tmp_path, admits)
-    made.node.meta.directory.level = LEVEL_MAX
     made.host.lead()
     await made.admin(
         "CreateDestination",

@@ -11,6 +11,7 @@ from typing import Any
 
 from spillway.broker.config import NodeConfig
 from spillway.broker.core.directory import HttpTarget, Route, Target, destination
+from spillway.broker.core.features import BASELINE, LEVEL_MAX
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.redaction import redacted_text
@@ -196,6 +197,8 @@ class World:
             lambda: 0.5,
             ask_plan_child=ask_in_process,
         )
+        # A test may lower the directory's level, and a reload forgets it, as it is not stored.
+        self.node.meta.level_min, self.node.meta.directory.level = BASELINE, LEVEL_MAX
         self.service = queue_service(self.node)
         queue_service(self.node, peer=True)
         self.clock_runs = False  # whether calls may wait for real time

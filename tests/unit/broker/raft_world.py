@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from spillway.broker.config import NodeConfig
+from spillway.broker.core.features import LEVEL_MAX
 from spillway.broker.runtime.node import Node
 from spillway.broker.serving import queue_service
 from spillway.cluster.raft.host import RaftHost
@@ -56,6 +57,7 @@ class Replica(World):
         self.node = Node(
             config, self.store, self.raft, {SHARD: cluster.names}, cluster, lambda: 0.5
         )
+        self.node.meta.level_min = LEVEL_MAX
         self.service = queue_service(self.node)
         queue_service(self.node, peer=True)
 

@@ -226,7 +226,7 @@ async def test_a_new_cluster_has_sixteen_shards_for_each_process(tmp_path: Path)
     async def found(processes: int) -> int:
         return (
             await with_shards(NodeConfig(data_dir=str(tmp_path), processes=processes), named=False)
-        ).config.shards
+        ).shards
 
     assert (await found(1), await found(4)) == (16, 64)
     datadir.claim(NodeConfig(data_dir=str(tmp_path)))

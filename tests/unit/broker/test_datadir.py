@@ -90,11 +90,11 @@ def test_the_format_is_the_feature_level(tmp_path: Path) -> None:
     refuse the directory at once. The format never goes down."""
     claim(config(tmp_path))
     before = json.loads((tmp_path / FILE).read_text())
-    raise_format(tmp_path, 2)
-    raise_format(tmp_path, 1)
-    assert json.loads((tmp_path / FILE).read_text()) == {**before, "format": 2}
+    raise_format(tmp_path, 9)
+    raise_format(tmp_path, 8)
+    assert json.loads((tmp_path / FILE).read_text()) == {**before, "format": 9}
     assert claim(config(tmp_path)) == tmp_path
-    assert "feature level 2" in golden(refused(config(tmp_path, feature_level_max=1)))
+    assert "feature level 9" in golden(refused(config(tmp_path, feature_level_max=8)))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from spillway.contract import exact_json
 from spillway.contract.plans.checkers import Checkers
 from spillway.contract.plans.choice import RuleBook
-from spillway.contract.plans.plan import EVENTS_MAX, fits_level_7, parse_plan
+from spillway.contract.plans.plan import EVENTS_MAX, parse_plan
 from spillway.contract.plans.remarks import SUMMARY_BYTES_MAX
 from spillway.contract.plans.review import reviewed
 
@@ -122,12 +122,10 @@ def test_every_layout_gives_the_same_verdicts(layout):
     assert applied.wrong({"type": "identify", "traits": {"email": "a"}}) == []
     assert applied.wrong({"type": "identify", "traits": {}}) == ["traits.email"]
     assert applied.wrong({"type": "page"}) == []
-    assert fits_level_7(applied.plan, applied.document)
 
 
 def test_what_is_stored_can_be_applied_again_without_a_change():
     stored = Applied([*PUBLIC, rule("Sold", needing("id"), version=2), rule(None, SOLD, "COMMON")])
-    assert not fits_level_7(stored.plan, stored.document)
     assert reviewed(stored.document).document == stored.document
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 import pytest
-from spillway.broker.core.features import LEVEL_MAX
+from spillway.broker.core.features import BASELINE, LEVEL_MAX
 
 from tests.upgrade.processes import at_level, running
 from tests.upgrade.release import Known
@@ -77,9 +77,9 @@ async def test_data_directories_open_whole(
             site.cluster.nodes[name].start()
         await asyncio.to_thread(site.cluster.wait_ready, len(alive) == size)
         await check(site, notes)
-        if len(alive) == size:
-            async with site.client() as client:
-                await at_level(client, LEVEL_MAX)
+        async with site.client() as client:
+            await at_level(client, LEVEL_MAX if len(alive) == size else BASELINE)
+            if len(alive) == size:
                 await Part(site, client, PARTS[0], notes).colocate()
 
 

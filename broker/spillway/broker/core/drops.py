@@ -26,7 +26,7 @@ TTL: Final = 7
 GIVEN_UP: Final = 8
 PURGE: Final = 9
 ERASURE: Final = 10
-REJECTED: Final = 11  # only loaders report it; from `features.SYNCS` on
+REJECTED: Final = 11  # only loaders report it
 # A row of counts has this many slots for each hour, which leaves room for later reasons.
 SLOTS: Final = 32
 

@@ -28,25 +28,23 @@ from spillway.broker.core.queue_names import DestinationName, QueueName, Subject
 from spillway.broker.core.row_values import ViolationKind
 from spillway.broker.core.warehouse_tables import Change
 
-# The oldest version that is still written: a plain `Entry`, which every release can read.
-VERSION = 2
-# Adds heads and notes (`HeadsEntry`). It is written from `features.HEADS` on. The later versions
-# have the same fields, and differ in what applying them does.
+# Versions 1 and 2 are a plain `Entry`, the first without trims, purges, redrives, options and
+# copies. This one adds heads and notes (`HeadsEntry`). The later versions have the same fields, and
+# differ in what applying them does.
 VERSION_OF_HEADS = 3
-# From `features.RETAINED_SHARES` on: a `Keep` drops the retained messages of the largest tenants
-# first, and outcomes are counted for each tenant.
+# A `Keep` drops the retained messages of the largest tenants first, and outcomes are counted for
+# each tenant.
 VERSION_OF_SHARES = 4
-# From `features.ACCOUNTS` on: stored bytes are counted in `shard.accounts`, and overflows name
-# tenants.
+# Stored bytes are counted in `shard.accounts`, and overflows name tenants.
 VERSION_OF_ACCOUNTS = 5
-# From `features.DROPS` on: dropped messages are counted by reason, for which copy plans, trims and
-# erased records carry more detail. The delivery log, counts and dead letters get the entry's own
-# time, even if the shard's clock is ahead of it; see `Effects.wall_ms`.
+# Dropped messages are counted by reason, for which copy plans, trims and erased records carry more
+# detail. The delivery log, counts and dead letters get the entry's own time, even if the shard's
+# clock is ahead of it; see `Effects.wall_ms`.
 VERSION_OF_DROPS = 6
-# From `features.BLOCKS` on: the delivery log and retained messages are stored in blocks, which are
-# rows with many records each.
+# The delivery log and retained messages are stored in blocks, which are rows of many records.
 VERSION_OF_BLOCKS = 7
-# Version 1 had no trims, purges, redrives, options and copies.
+# The one that leaders write. Old logs have all others.
+VERSION = VERSION_OF_BLOCKS
 VERSIONS_READ = (1, 2, 3, 4, 5, 6, 7)
 _Version = Annotated[int, msgspec.Meta(ge=VERSIONS_READ[0], le=VERSIONS_READ[-1])]
 
@@ -60,13 +58,13 @@ RELEASE: Final = 6
 EXTEND: Final = 7
 DISCARD: Final = 8  # a REJECT in a destination that keeps no dead letters
 EXPIRED: Final = 9  # the outcome of an expired lease; no entry contains it
-SKIP: Final = 10  # has another number in the public protocol; from `features.SKIPS` on
-HOLD: Final = 11  # likewise; from `features.VIOLATIONS` on
+SKIP: Final = 10  # has another number in the public protocol
+HOLD: Final = 11  # likewise
 # The fates of a message: it stays, goes to the dead letters, is discarded, counts as
 # acknowledged, or is filtered out.
 KEEP, DEAD, GONE, DONE, FILTERED = range(5)
 # As DEAD and GONE in a Trim, but because the policy has disabled the tenant, and not for a time to
-# live; from `features.HEALTH` on.
+# live.
 SHED_DEAD, SHED_GONE = 5, 6
 # As FILTERED in a Trim, but counted under other reasons; from VERSION_OF_DROPS on.
 NOT_CHOSEN, FILTER_FAILED = 7, 8
@@ -150,8 +148,8 @@ class Option(Operation):
 
 
 class PutSettings(Operation):
-    """Replaces the settings of a tenant, or what is known of its health. From `features.PLANS` on,
-    the subject may be that of a tracking plan, and the row is then a `PlanRow`."""
+    """Replaces the settings of a tenant, or what is known of its health. The subject
+    may also be that of a tracking plan, and the row is then a `PlanRow`."""
 
     subject: Subject
     row: bytes  # empty: removes them
@@ -296,7 +294,7 @@ class Notes(Operation):
     marked: list[int] = []
     logs: list[Log] = []
     labels: dict[int, Label] = {}  # by sequence, or by `label_of_record`
-    violations: list[AddViolations] = []  # from `features.VIOLATIONS` on
+    violations: list[AddViolations] = []
     # These two need level 7. The first has the destinations at which this entry's deliveries to
     # `acme#2` count as usage of `acme`.
     with_endpoints: list[DestinationName] = []
@@ -338,7 +336,7 @@ class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=T
 
 
 class Entry(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):
-    """The operations that a shard applies together, in the shape that every release can read."""
+    """The operations that a shard applies together, as versions 1 and 2 have them."""
 
     version: _Version
     now_ms: Time  # the leader's clock; if it goes back, the shard's clock stands still
@@ -356,8 +354,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=Tru
 
 
 class HeadsEntry(Entry):
-    """An entry of VERSION_OF_HEADS or later. Entries without these fields keep the shape that nodes
-    of lower feature levels read."""
+    """An entry of VERSION_OF_HEADS or later."""
 
     heads: list[HeadAction] = []
     # This is the 15th field, and must be the last. Msgpack gives an array of 16 a longer header, so
@@ -365,8 +362,8 @@ class HeadsEntry(Entry):
     notes: Notes | None = None
 
 
-_NOTES_OF_LEVELS = 3, 6, 15, 20, 25  # how many fields `Notes` has at the feature levels 4 to 8
-_COPY_PLAN_FIELDS_OF_LEVEL_6 = 6
+# How many fields `Notes` may be cut to. They are those of the feature levels 4 to 8.
+_NOTES_LENGTHS = 3, 6, 15, 20, 25
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Entry).decode
 _decode_heads = msgspec.msgpack.Decoder(HeadsEntry).decode
@@ -376,32 +373,13 @@ _HEADS_VERSION_BYTES = tuple(
 )
 
 
-def in_oldest_shape(entry: HeadsEntry) -> Entry:
-    """Returns an entry as even nodes of the first feature level read it, if it needs nothing
-    newer.
-
-    `Leader` passes each entry through this. Otherwise it would write version 3 before
-    `features.HEADS`, and older replicas would stop with CorruptEntry.
-    """
-    if entry.version > VERSION_OF_HEADS or entry.heads or entry.notes is not None:
-        return entry
-    return Entry(VERSION, *msgspec.structs.astuple(entry)[1 : len(Entry.__struct_fields__)])
-
-
 def encode_entry(entry: Entry) -> bytes:
     """Returns an entry as bytes for the log."""
     if isinstance(entry, HeadsEntry) and entry.notes is not None:
-        notes = entry.notes
-        # Msgspec writes `left_out` even if it is empty, and nodes of level 6 would refuse it.
-        if entry.version < VERSION_OF_DROPS and notes.copy_plans:
-            copy_plans = [
-                msgspec.structs.astuple(copy_plan)[:_COPY_PLAN_FIELDS_OF_LEVEL_6]
-                for copy_plan in notes.copy_plans
-            ]
-            notes = msgspec.structs.replace(notes, copy_plans=copy_plans)
-        values = msgspec.structs.astuple(notes)
-        for fields in _NOTES_OF_LEVELS:
-            # Older nodes refuse more fields; a tuple is encoded like the struct.
+        values = msgspec.structs.astuple(entry.notes)
+        for fields in _NOTES_LENGTHS:
+            # That saves room, and nodes of level 8 refuse more fields. A tuple is encoded like the
+            # struct.
             if not any(values[fields:]):
                 return _encode(msgspec.structs.replace(entry, notes=values[:fields]))
     return _encode(entry)

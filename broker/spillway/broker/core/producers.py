@@ -4,8 +4,8 @@ in this shard. Pure.
 A producer numbers its records, and sends them again if it gets no response. `shard.intake` asks
 here which of them are stored already, and whether an earlier one is missing.
 
-People name their producers `worker-1`, and so does the next customer. From feature level
-`features.PRODUCERS` on, an id that somebody else may have chosen, too, is stored with its origin:
+People name their producers `worker-1`, and so does the next customer. So an
+id that somebody else may have chosen, too, is stored with its origin:
 `id NUL scopes NUL token NUL place`. These are digests of the caller's scopes, of its token's name,
 and of the destination and tenant of the producer's record number 1.
 

@@ -196,7 +196,7 @@ class ViolationKind(NamedTuple):
 
     event: str
     field: str
-    rule: str  # from `features.VIOLATION_TYPES` on, tabs may append an expected and an actual type
+    rule: str  # tabs may append an expected and an actual type
     action: str
 
     def with_types(self, expected_type: str, actual_type: str) -> ViolationKind:

@@ -13,7 +13,6 @@ from collections.abc import Callable
 
 from spillway.broker.config import NodeConfig, meta_founders
 from spillway.broker.core import features
-from spillway.broker.core.directory.directory import NODES_MAX_BEFORE
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.cpu.admission import Admission
 from spillway.broker.runtime.cpu.idle_timer import IdleTimer
@@ -167,7 +166,7 @@ class Node:
             has_only_notifications=meta.directory.has_only_notifications,
             revision_of=meta.revision_of,
         )
-        self._colocation_revision = context.colocation.revision
+        self._followed = self._what_leaders_follow()
         news = asyncio.Event()  # set when other nodes should hear something soon
         self.scheduler = scheduler = Scheduler(context.policy)
         # The scheduler's own default funds are never limited, so backlogs would be delivered at
@@ -193,7 +192,6 @@ class Node:
             members,
             lambda process: host.in_touch(node_of(process)),
             leaders.of,
-            lambda: meta.feature(features.PARCELS),
             tls,
         )
         self.reroute = Reroute(context, shards, leaders, links, members)
@@ -258,10 +256,8 @@ class Node:
             scheduler,
             breakers,
             members,
-            links,
             news,
             ReportTree(context, members, leaders, links, news),
-            self._pooled,
         )
         self.retained_room = RetainedRoom(context, shards, self.backlog_sizes, self.reports)
         self.lender = PermitLender(context, shards, members, links)
@@ -401,14 +397,6 @@ class Node:
             # The node has been removed from the cluster, and this stops it for good.
             self.members.removed()
 
-    def _pooled(self) -> bool:
-        """Returns whether all nodes exchange their reports through the `ReportTree`.
-
-        Older versions cannot found a large cluster, so a large one uses the tree even before it
-        knows its feature level.
-        """
-        return self.meta.feature(features.LARGE) or len(self.members) > NODES_MAX_BEFORE
-
     def _take_turn(self) -> list[int]:
         """Runs the node's part of a turn. Returns the shards that may have something to propose."""
         # The granter also stages the records, so without this nothing would be stored or leased.
@@ -426,17 +414,20 @@ class Node:
         """Passes a change of the directory on to the parts that keep something derived from it."""
         # In its next turn, the granter passes new policies and operator stops on to the scheduler.
         self.granter.meta_changed = True
-        # A new node or feature level may mean that leases under a `leases_max` need permits from
+        # A new node may mean that leases under a `leases_max` need permits from
         # now on.
         self.borrower.follow_cluster()
-        if self._colocation_revision != self.context.colocation.revision:
-            self._colocation_revision = self.context.colocation.revision
+        if self._followed != self._what_leaders_follow():
+            self._followed = self._what_leaders_follow()
             # Records that waited for a move may go on now, and so may a new leader that waited to
-            # hear of one.
+            # hear of one, or for the feature level.
             for shard in self.shards.led():
-                shard.follow_moves()
+                shard.follow_directory()
                 self._host.wake(shard.number)
         self.shards.take_turn()
+
+    def _what_leaders_follow(self) -> tuple[int, int]:
+        return self.context.colocation.revision, self.meta.directory.level
 
     async def wait_for_directory(self) -> None:
         """Waits until this process has the directory. Call it before the host runs: without

@@ -29,9 +29,6 @@ UNPLANNED_ACTIONS: Final = (ALLOW, REPORT, HOLD, DEAD_LETTER)
 # entry of a shard's log beside a megabyte of events.
 PLAN_BYTES_MAX: Final = 2_500_000
 EVENTS_MAX: Final = 5000  # in `events` and `calls` together
-# The limits of version 0.7.0, whose feature level is 7.
-_LEVEL_7_BYTES_MAX: Final = 2 << 20
-_LEVEL_7_EVENTS_MAX: Final = 2000
 
 TRACK: Final = "track"
 OTHER_CALL_TYPES: Final = frozenset(CALL_TYPES) - {TRACK}
@@ -152,16 +149,6 @@ def decode_plan(document: bytes) -> Plan:
         raise ValueError(f"{shown_name(str(error))}; a plan has the fields {fields}") from None
     except (ValueError, RecursionError) as error:
         raise ValueError(f"the plan is not JSON in UTF-8: {error}") from None
-
-
-def fits_level_7(plan: Plan, document: bytes) -> bool:
-    """Returns whether version 0.7.0 can read a plan."""
-    return (
-        not plan.calls
-        and not plan.common
-        and len(plan.events) <= _LEVEL_7_EVENTS_MAX
-        and len(document) <= _LEVEL_7_BYTES_MAX
-    )
 
 
 def size_problem(document: bytes) -> str:

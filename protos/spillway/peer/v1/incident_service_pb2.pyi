@@ -204,9 +204,8 @@ class Incident(_message.Message):
     DUE_FIELD_NUMBER: _builtins.int
     TOLD_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
-    DELIVERED_FIELD_NUMBER: _builtins.int
     subject: _builtins.bytes
-    """The destination's name, or destination NUL tenant."""
+    """The destination's name."""
     since_ms: _builtins.int
     """When the incident began."""
     seen_ms: _builtins.int
@@ -217,8 +216,6 @@ class Incident(_message.Message):
     """How many of these moments have been used."""
     acked: _builtins.int
     """Messages that the destination had acknowledged when the incident was last seen."""
-    delivered: _builtins.bool
-    """For a tenant: one of its messages was acknowledged since the incident was last seen."""
     def __init__(
         self,
         *,
@@ -228,11 +225,10 @@ class Incident(_message.Message):
         due: _builtins.int = ...,
         told: _builtins.int = ...,
         acked: _builtins.int = ...,
-        delivered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "delivered", b"delivered", "due", b"due", "seen_ms", b"seen_ms", "since_ms", b"since_ms", "subject", b"subject", "told", b"told"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "due", b"due", "seen_ms", b"seen_ms", "since_ms", b"since_ms", "subject", b"subject", "told", b"told"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

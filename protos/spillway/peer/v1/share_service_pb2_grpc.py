@@ -37,11 +37,6 @@ class ShareServiceStub:
         Args:
             channel: A grpc.Channel.
         """
-        self.Share = channel.unary_unary(
-                '/spillway.peer.v1.ShareService/Share',
-                request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareRequest.SerializeToString,
-                response_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareResponse.FromString,
-                _registered_method=True)
         self.Pool = channel.unary_unary(
                 '/spillway.peer.v1.ShareService/Pool',
                 request_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.SerializeToString,
@@ -65,14 +60,6 @@ class ShareServiceServicer:
     in the shards and in the meta group.
     """
 
-    def Share(self, request, context):
-        """Tells a node what the caller knows, which replaces what it told before. Below feature
-        level 4, every node calls every other one.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def Pool(self, request, context):
         """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
         or changes what the caller passed before.
@@ -83,7 +70,7 @@ class ShareServiceServicer:
 
     def Borrow(self, request, context):
         """Asks for permits of limits on leases, returns some, and renews all others that the caller has
-        from this process. From feature level 7 on.
+        from this process.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -99,11 +86,6 @@ class ShareServiceServicer:
 
 def add_ShareServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Share': grpc.unary_unary_rpc_method_handler(
-                    servicer.Share,
-                    request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareRequest.FromString,
-                    response_serializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareResponse.SerializeToString,
-            ),
             'Pool': grpc.unary_unary_rpc_method_handler(
                     servicer.Pool,
                     request_deserializer=spillway_dot_peer_dot_v1_dot_share__service__pb2.PoolRequest.FromString,
@@ -132,33 +114,6 @@ class ShareService:
     budgets apply to the whole cluster and not to each node. All of it is hints: what must survive is
     in the shards and in the meta group.
     """
-
-    @staticmethod
-    def Share(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/spillway.peer.v1.ShareService/Share',
-            spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareRequest.SerializeToString,
-            spillway_dot_peer_dot_v1_dot_share__service__pb2.ShareResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
 
     @staticmethod
     def Pool(request,

@@ -36,17 +36,13 @@ class ShareServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ShareServiceAsyncStub: ...
-    Share: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.ShareRequest, _share_service_pb2.ShareResponse]
-    """Tells a node what the caller knows, which replaces what it told before. Below feature
-    level 4, every node calls every other one.
-    """
     Pool: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.PoolRequest, _share_service_pb2.PoolResponse]
     """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
     or changes what the caller passed before.
     """
     Borrow: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.BorrowRequest, _share_service_pb2.BorrowResponse]
     """Asks for permits of limits on leases, returns some, and renews all others that the caller has
-    from this process. From feature level 7 on.
+    from this process.
     """
     WakeBorrower: _grpc.UnaryUnaryMultiCallable[_share_service_pb2.WakeBorrowerRequest, _share_service_pb2.WakeBorrowerResponse]
     """Asks a process to call Borrow at once, because its grants have changed."""
@@ -59,17 +55,13 @@ class ShareServiceAsyncStub(ShareServiceStub):
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Share: _aio.UnaryUnaryMultiCallable[_share_service_pb2.ShareRequest, _share_service_pb2.ShareResponse]  # type: ignore[assignment]
-    """Tells a node what the caller knows, which replaces what it told before. Below feature
-    level 4, every node calls every other one.
-    """
     Pool: _aio.UnaryUnaryMultiCallable[_share_service_pb2.PoolRequest, _share_service_pb2.PoolResponse]  # type: ignore[assignment]
     """Passes a report one step towards the meta group's leader, or a total one step back. Replaces
     or changes what the caller passed before.
     """
     Borrow: _aio.UnaryUnaryMultiCallable[_share_service_pb2.BorrowRequest, _share_service_pb2.BorrowResponse]  # type: ignore[assignment]
     """Asks for permits of limits on leases, returns some, and renews all others that the caller has
-    from this process. From feature level 7 on.
+    from this process.
     """
     WakeBorrower: _aio.UnaryUnaryMultiCallable[_share_service_pb2.WakeBorrowerRequest, _share_service_pb2.WakeBorrowerResponse]  # type: ignore[assignment]
     """Asks a process to call Borrow at once, because its grants have changed."""
@@ -79,16 +71,6 @@ class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
     budgets apply to the whole cluster and not to each node. All of it is hints: what must survive is
     in the shards and in the meta group.
     """
-
-    @_abc_1.abstractmethod
-    def Share(
-        self,
-        request: _share_service_pb2.ShareRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_share_service_pb2.ShareResponse, _abc.Awaitable[_share_service_pb2.ShareResponse]]:
-        """Tells a node what the caller knows, which replaces what it told before. Below feature
-        level 4, every node calls every other one.
-        """
 
     @_abc_1.abstractmethod
     def Pool(
@@ -107,7 +89,7 @@ class ShareServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_share_service_pb2.BorrowResponse, _abc.Awaitable[_share_service_pb2.BorrowResponse]]:
         """Asks for permits of limits on leases, returns some, and renews all others that the caller has
-        from this process. From feature level 7 on.
+        from this process.
         """
 
     @_abc_1.abstractmethod

@@ -30,16 +30,19 @@ NOW = 1_700_000_000_000
 QUEUE = b"d\0t\0k"
 OTHER = b"d\0t\0l"
 
+# The letters of the rows that sum up a shard, whatever messages it has.
+TOTALS = {b"A", b"M", b"R", b"S", b"V", b"b", rows.STATS, rows.CLOCK}
+
 
 class Log:
     """A shard, the rows of its last checkpoint, and its log."""
 
-    def __init__(self) -> None:
+    def __init__(self, version: int = VERSION) -> None:
         self.view = MemoryView()
         self.shard = Shard(self.view)
         self.entries: list[tuple[int, bytes]] = []
         self.saved = 0
-        self.version_of_notes = VERSION_OF_HEADS
+        self.version_of_notes = version
 
     def apply(
         self,
@@ -57,7 +60,7 @@ class Log:
     ) -> Effects:
         """Applies one entry, encoded and decoded again."""
         entry = Entry(
-            VERSION,
+            2,  # the last version without notes
             now,
             enqueues or [],
             settles or [],

@@ -12,16 +12,11 @@ from hypothesis import strategies as st
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import COUNT_MAX, NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.core.entry import (
-    VERSION,
-    VERSION_OF_ACCOUNTS,
     BreakerChange,
-    CopyPlan,
     Enqueue,
     Entry,
     Expire,
     Grant,
-    HeadsEntry,
-    Notes,
     Option,
     Settle,
     Trim,
@@ -90,7 +85,7 @@ def enqueues(draw: st.DrawFn) -> Enqueue:
 
 ENTRIES = st.builds(
     Entry,
-    st.just(VERSION),
+    st.just(2),
     TIME,
     st.lists(enqueues(), max_size=3),
     st.lists(
@@ -144,12 +139,10 @@ def test_entries_of_other_versions_are_refused(version: int) -> None:
 def test_queues_and_bodies_must_match() -> None:
     """An enqueue with a body too few is refused before it is applied."""
     with pytest.raises(CorruptEntry, match="different numbers"):
-        decode_entry(
-            encode_entry(Entry(VERSION, 0, [Enqueue("", 0, [b"d\0t\0", b"d\0t\0"], [b"x"])]))
-        )
+        decode_entry(encode_entry(Entry(2, 0, [Enqueue("", 0, [b"d\0t\0", b"d\0t\0"], [b"x"])])))
     with pytest.raises(CorruptEntry, match="different numbers"):
         decode_entry(
-            encode_entry(Entry(VERSION, 0, [Enqueue("c", 0, [b"d\0t\0"], [b"x"], copies=[1, 2])]))
+            encode_entry(Entry(2, 0, [Enqueue("c", 0, [b"d\0t\0"], [b"x"], copies=[1, 2])]))
         )
 
 
@@ -157,7 +150,7 @@ def test_queues_and_bodies_must_match() -> None:
 def test_a_field_too_many_is_refused(tail: bytes) -> None:
     """An entry or row with a field too many is refused, however deep the field nests. So nobody can
     add one without raising the version."""
-    entry = encode_entry(Entry(VERSION, 0))
+    entry = encode_entry(Entry(2, 0))
     with pytest.raises(CorruptEntry):
         decode_entry(bytes((entry[0] + 1,)) + entry[1:] + tail)
     row = rows.encode_row(SAMPLES[rows.ClockRow])
@@ -282,14 +275,3 @@ def test_what_a_newer_version_wrote_says_what_to_run() -> None:
         rows.decode_row(rows.BreakerRow, msgspec.msgpack.encode([2, 5, 6, 7]))
     with pytest.raises(CorruptEntry, match="does not decode"):
         rows.decode_row(rows.BreakerRow, msgspec.msgpack.encode([1, 5, 6, 7]))
-
-
-def test_a_fan_of_feature_level_6_has_only_the_fields_of_that_level() -> None:
-    """Nodes of that level exit if it has more, even empty ones."""
-    entry = HeadsEntry(
-        VERSION_OF_ACCOUNTS,
-        0,
-        notes=Notes([], [], [], copy_plans=[CopyPlan(("a",), (), (), b"", True, ("b",))]),
-    )
-    assert msgspec.msgpack.decode(encode_entry(entry))[14][7] == [[["a"], [], [], b"", True, ["b"]]]
-    assert decode_entry(encode_entry(entry)) == entry

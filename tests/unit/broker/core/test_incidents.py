@@ -98,18 +98,6 @@ def test_without_a_delivery_nothing_is_well() -> None:
     assert watcher.incidents.incidents == {}
 
 
-def test_a_tenant_recovers_only_by_a_delivery_of_its_own() -> None:
-    """Deliveries of its neighbours do not count. One delivery of its own does, even if the nodes
-    forget it before the calm is over."""
-    watcher = Watcher()
-    watcher.look(down(b"d\0t"), minutes=7)
-    watcher.look(DeliveryHealth(b"d", acked=100), minutes=10)
-    assert [kind for _, kind, _ in watcher.reported] == ["failing"]
-    watcher.look(DeliveryHealth(b"d\0t", delivered_ms=watcher.now), complete=False)
-    watcher.look()
-    assert [kind for _, kind, _ in watcher.reported] == ["failing", "recovered"]
-
-
 def test_what_is_missing_is_not_over() -> None:
     """While a shard has no leader, failures elsewhere are told, but no incident ends."""
     watcher = Watcher()
@@ -121,11 +109,11 @@ def test_what_is_missing_is_not_over() -> None:
 
 
 def test_one_notice_stands_for_many_tenants() -> None:
-    """A few tenants that fail are told by name. If many fail, or messages without a tenant, the
-    notice is of the destination."""
+    """A few tenants that fail are left to `tenant_health`. If many fail, or messages without a
+    tenant, the notice is of the destination."""
     watcher = Watcher()
     watcher.look(DeliveryHealth(b"d", acked=7), *(down(b"d\0%d" % i) for i in range(2)), minutes=7)
-    assert watcher.reported == [(6, "failing", "d/0"), (6, "failing", "d/1")]
+    assert not watcher.reported
     watcher = Watcher()
     watcher.look(
         DeliveryHealth(b"d", acked=7), *(down(b"d\0%d" % i) for i in range(100)), minutes=7

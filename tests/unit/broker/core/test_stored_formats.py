@@ -180,36 +180,12 @@ def test_entries_of_every_version_are_read(version):
 
 
 @pytest.mark.parametrize(
-    ("fields", "written"),
-    [
-        ({}, [2, 5, *[[]] * 11]),
-        ({"version": 4}, [4, 5, *[[]] * 12, None]),
-        ({"notes": entry.Notes([], [], [])}, [3, 5, *[[]] * 12, [[], [], []]]),
-        (
-            {"heads": [entry.HeadAction(b"q", 0, 1, "")]},
-            [3, 5, *[[]] * 11, [[b"q", 0, 1, ""]], None],
-        ),
-    ],
-)
-def test_an_entry_is_written_in_the_oldest_shape_that_can_hold_it(fields, written):
-    made = entry.HeadsEntry(**{"version": 3, "now_ms": 5} | fields)
-    assert decode(entry.encode_entry(entry.in_oldest_shape(made))) == written
-
-
-@pytest.mark.parametrize(
     ("last", "length"), [(3, 6), (5, 6), (6, 15), (14, 15), (15, 20), (19, 20), (20, 25), (24, 25)]
 )
 def test_notes_end_with_the_last_field_of_the_level_that_they_need(last, length):
     notes = entry.Notes([], [], [])
     setattr(notes, notes.__struct_fields__[last], [1])
     assert len(decode(entry.encode_entry(entry.HeadsEntry(7, 5, notes=notes)))[-1]) == length
-
-
-@pytest.mark.parametrize(("version", "length"), [(5, 6), (6, 7)])
-def test_a_copy_plan_lists_who_is_left_out_from_version_6_on(version, length):
-    plan = entry.CopyPlan((), (), (), b"", True, (b"a",), ((b"a", 1),))
-    made = entry.HeadsEntry(version, 5, notes=entry.Notes([], [], [], copy_plans=[plan]))
-    assert len(decode(entry.encode_entry(made))[-1][7][0]) == length
 
 
 def test_a_delay_of_version_1_becomes_an_option():

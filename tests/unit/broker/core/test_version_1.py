@@ -12,7 +12,6 @@ from spillway.broker.core.entry import (
     EXPIRED,
     KEEP,
     REJECT,
-    VERSION,
     BreakerChange,
     Enqueue,
     Entry,
@@ -182,10 +181,10 @@ def test_the_log_goes_on(view: MemoryView, saved: tuple[int, ...]) -> None:
 def test_a_dead_letter_of_version_1_comes_back(view: MemoryView) -> None:
     """A dead letter of version 1 can be put back, and is then no longer missing."""
     shard = Shard(view)
-    shard.apply(7, Entry(VERSION, NOW, settles=[Settle((6 << 20) + 1, 0, 0, REJECT, 0, "")]))
+    shard.apply(7, Entry(2, NOW, settles=[Settle((6 << 20) + 1, 0, 0, REJECT, 0, "")]))
     (key, _), *_ = shard.dead_letters(b"d", None, b"", 9)
     assert shard.queues[QUEUE].gap == (2, BASE, BASE + 1)
-    shard.apply(8, Entry(VERSION, NOW, redrives=[key]))
+    shard.apply(8, Entry(2, NOW, redrives=[key]))
     assert [m[2] for m in contents(shard, QUEUE)] == [b"one", b"three", b"four"]
     assert shard.queues[QUEUE].gap == (1, BASE + 1, BASE + 1)
 
@@ -198,17 +197,17 @@ def test_what_was_not_counted_is_measured(view: MemoryView, touched: bool) -> No
     assert (shard.counters[b"d"].size, shard.tenant_backlog(b"d\0t")) == (15, (5, 15))
     assert shard.top_tenants(b"d", 9) == [(5, 15, b"d\0t")]
     if touched:
-        shard.apply(7, Entry(VERSION, NOW, [Enqueue("", 0, [OTHER], [b"1234567"])]))
+        shard.apply(7, Entry(2, NOW, [Enqueue("", 0, [OTHER], [b"1234567"])]))
         assert (shard.counters[b"d"].size, shard.tenant_backlog(b"d\0t")) == (22, (6, 22))
         view.commit(shard.checkpoint())
         shard = Shard(view)
         assert (shard.counters[b"d"].size, shard.tenant_backlog(b"d\0t")) == (22, (6, 22))
-    shard.apply(8, Entry(VERSION, NOW, purges=[QUEUE]))
-    shard.apply(9, Entry(VERSION, NOW, trims=[Trim(OTHER, 1, BASE + 4, DEAD, "")]))
+    shard.apply(8, Entry(2, NOW, purges=[QUEUE]))
+    shard.apply(9, Entry(2, NOW, trims=[Trim(OTHER, 1, BASE + 4, DEAD, "")]))
     assert shard.tenant_backlog(b"d\0t") == ((2, 9) if touched else (1, 2))
     view.commit(shard.checkpoint())
     shard = Shard(view)
-    shard.apply(10, Entry(VERSION, NOW, purges=[OTHER]))
+    shard.apply(10, Entry(2, NOW, purges=[OTHER]))
     assert (
         shard.counters[b"d"].size,
         shard.tenant_backlog(b"d\0t"),
@@ -226,7 +225,7 @@ def test_delays_count_from_the_start_of_the_batch() -> None:
     """Delays of version 1 count from the start of the batch, even if its first messages were known
     already."""
     shard = Shard(MemoryView())
-    shard.apply(1, Entry(VERSION, 5, [Enqueue("p", 1, [QUEUE], [b"a"])]))
+    shard.apply(1, Entry(2, 5, [Enqueue("p", 1, [QUEUE], [b"a"])]))
     entry = Entry(1, 5, [Enqueue("p", 1, [QUEUE] * 3, [b"a", b"b", b"c"], {0: 70, 2: 90, 7: 99})])
     shard.apply(2, decode_entry(encode_entry(entry)))
     assert [m[1:3] for m in contents(shard, QUEUE)] == [(0, b"a"), (0, b"b"), (90, b"c")]

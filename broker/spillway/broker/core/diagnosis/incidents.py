@@ -8,7 +8,7 @@ notifications, however many messages fail and for however long. Each has the sam
 that decides on it, so receivers recognise one that they get twice.
 
 During an outage, only the destination is reported, and not each of its tenants. Notifications about
-single tenants come from `tenant_health`, and from here only below the feature level that it needs.
+single tenants come from `tenant_health`.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class DeliveryHealth(NamedTuple):
 
 
 class Incident(NamedTuple):
-    """A subject whose deliveries fail, or did a moment ago."""
+    """A destination whose deliveries fail, or did a moment ago."""
 
     subject: Subject
     since_ms: int
@@ -87,7 +87,6 @@ class Incident(NamedTuple):
     due: int  # how many notifications were due so far
     reported: int  # the number of the last one that was sent; 0: none
     acked: int  # messages of the destination that had been acknowledged at `seen_ms`
-    delivered: bool = False  # of a tenant: one of its messages was acknowledged after `seen_ms`
 
 
 class DeadLetterWatch(NamedTuple):
@@ -167,57 +166,36 @@ class Incidents:
         self.dead_letter_watches = {watch.destination: watch for watch in dead_letter_watches}
 
     def check(
-        self,
-        health_by_subject: Mapping[Subject, DeliveryHealth],
-        complete: bool,
-        now: int,
-        tenants: bool = True,
+        self, health_by_subject: Mapping[Subject, DeliveryHealth], complete: bool, now: int
     ) -> list[Notification]:
         """Updates the incidents, and returns the notifications to send now.
 
         `complete` says that every shard has reported. Otherwise no incident ends, because a missing
-        shard may still fail. `tenants` says whether single tenants are reported, too.
+        shard may still fail.
         """
-        failing = self._failing(health_by_subject, now, tenants)
-        if not tenants:
-            self.incidents = {
-                subject: incident
-                for subject, incident in self.incidents.items()
-                if not is_tenant(subject)
-            }
+        failing = self._failing(health_by_subject, now)
         notifications = []
         for subject, since in failing.items():
             known = self.incidents.get(subject) or Incident(
                 subject, min(since or now, now), now, 0, 0, _acked(health_by_subject, subject)
             )
             due = known.due
-            destination = destination_of(subject)
-            # A tenant is not reported while its whole destination fails.
-            if subject == destination or destination not in failing:
-                if due > known.reported:
-                    notifications.append(
-                        Notification(
-                            Kind.STILL_FAILING if known.reported else Kind.FAILING,
-                            subject,
-                            known.since_ms,
-                            due,
-                        )
+            if due > known.reported:
+                notifications.append(
+                    Notification(
+                        Kind.STILL_FAILING if known.reported else Kind.FAILING,
+                        subject,
+                        known.since_ms,
+                        due,
                     )
-                # This comes after the decision above, so it takes effect only at the next check.
-                due = max(due, steps_due(now - known.since_ms, self._after_ms))
+                )
+            # This comes after the decision above, so it takes effect only at the next check.
+            due = max(due, steps_due(now - known.since_ms, self._after_ms))
             self.incidents[subject] = known._replace(
                 seen_ms=now,
                 due=due,
                 acked=_acked(health_by_subject, subject) if complete else known.acked,
-                delivered=False,
             )
-        for subject, incident in self.incidents.items():
-            if (
-                subject not in failing
-                and subject in health_by_subject
-                and health_by_subject[subject].delivered_ms >= incident.seen_ms
-            ):
-                self.incidents[subject] = incident._replace(delivered=True)
         if complete:
             notifications += self._end_incidents(health_by_subject, failing, now)
             notifications += self._report_dead_letters(health_by_subject, now)
@@ -239,9 +217,9 @@ class Incidents:
             self.incidents[notification.subject] = incident._replace(reported=notification.step)
 
     def _failing(
-        self, health_by_subject: Mapping[Subject, DeliveryHealth], now: int, tenants: bool
+        self, health_by_subject: Mapping[Subject, DeliveryHealth], now: int
     ) -> dict[Subject, int]:
-        """Returns the destinations and tenants that fail, and since when; 0: that is not known."""
+        """Returns the destinations that fail, and since when; 0: that is not known."""
         failing = outages(health_by_subject, now, self._after_ms // CALM)
         for subject, health in health_by_subject.items():
             destination, tenant = destination_of(subject), tenant_of(subject)
@@ -250,8 +228,6 @@ class Incidents:
                 failing[destination] = min(
                     filter(None, (health.since_ms, failing.get(destination, 0))), default=0
                 )
-            elif health.fails and tenants:
-                failing[subject] = health.since_ms
         return failing
 
     def _end_incidents(
@@ -261,17 +237,13 @@ class Incidents:
         now: int,
     ) -> list[Notification]:
         """Returns the last notifications of incidents that have ended, and forgets those that need
-        none. A subject has recovered only if something of its own was delivered since."""
+        none. A destination has recovered only if something was delivered since."""
         notifications = []
         for subject, incident in list(self.incidents.items()):
             calm_ms = now - incident.seen_ms
             if subject in failing:
                 continue
-            delivered = (
-                _acked(health_by_subject, subject) > incident.acked
-                if not is_tenant(subject)
-                else incident.delivered
-            )
+            delivered = _acked(health_by_subject, subject) > incident.acked
             if not incident.reported:
                 # Another node may have reported this incident, so its end must be reported. Nobody
                 # should hear of an end without its beginning, so that is sent first.

@@ -875,9 +875,8 @@ class Directory:
     def _raise(self, command: Raise, index: int, change: Change, rows: _Rows) -> None:
         """Raises the cluster's feature level. It is never lowered."""
         if command.level > self.level:
-            # A new cluster accepts destinations before its level is first raised. They get the
-            # delivery log that they would have got a moment later, now that the level makes one
-            # `possible`.
+            # In old logs, a new cluster has accepted destinations before its level was first
+            # raised. They get the delivery log that they would have got a moment later.
             if self.level == LEVEL_MIN and command.level >= DELIVERY_LOG:
                 for destination in list(self.destinations.values()):
                     if destination.http is not None:

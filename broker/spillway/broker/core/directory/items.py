@@ -59,8 +59,7 @@ class HttpTarget(HttpTargetV2, array_like=True, frozen=True, forbid_unknown_fiel
     def is_v2(self) -> bool:
         """Whether HttpTargetV2 can store all of it.
 
-        A new field must be checked here. Otherwise `Destination.stored` drops it, and
-        `MetaRuntime.check_level` requires no feature level for it.
+        A new field must be checked here. Otherwise `Destination.stored` drops it.
         """
         return not (self.statuses or self.content_type or self.url_per_tenant or self.delivery)
 
@@ -107,7 +106,7 @@ class DestinationV2(
     msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=2
 ):
     """A destination as version 2 stored it. Where this shape can hold all of it, it is still stored
-    so, because older nodes read that."""
+    so, because a node that applies an old log must leave rows that its old version can read."""
 
     name: Name
     revision: Number
@@ -182,8 +181,8 @@ class Target(TargetV1, array_like=True, frozen=True, forbid_unknown_fields=True)
 
 
 class RouteV1(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True, tag=1):
-    """A route without a dedup window or subscriptions. It is still stored so, because older nodes
-    read that."""
+    """A route without a dedup window or subscriptions. It is still stored so, for the same reason
+    as a `DestinationV2`."""
 
     source: Name
     revision: Number
@@ -210,8 +209,7 @@ class Route(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=
     def is_v1(self) -> bool:
         """Whether RouteV1 can store all of it.
 
-        A new field must be checked here. Otherwise `stored` drops it, and `MetaRuntime.check_level`
-        requires no feature level for it.
+        A new field must be checked here. Otherwise `stored` drops it.
         """
         return not self.dedup_ms and not any(target.by_subscription for target in self.targets)
 

@@ -113,19 +113,7 @@ def weight_of(own: float, others: Tally, processes: int) -> int:
 
 
 def pooled_part(own: float, others: Tally, processes: int) -> float:
-    """Returns what `part_of_limit` does, from the sums of the other processes."""
+    """Returns a process's part of a limit, by its offered load and the sums of the others. The
+    parts of processes that know the same sums add up to at most 1."""
     weight = weight_of(own, others, processes)
     return weight / (weight + others.weight) if weight else 1 / processes
-
-
-def part_of_limit(own: float, others: list[float], nodes: int) -> float:
-    """Returns a node's part of a limit: by offered load, and at least a little for every node that
-    has any, so that all can start. The parts of nodes that know the same offered loads add up to at
-    most 1."""
-    if own <= 0:
-        return 1 / nodes if not others else LOAD_SHARE_MIN / (1 + LOAD_SHARE_MIN * len(others))
-    total = own + sum(others)
-    least = LOAD_SHARE_MIN * total
-    return max(own, least) / (
-        max(own, least) + sum(max(offered_load, least) for offered_load in others)
-    )

@@ -298,8 +298,8 @@ class RetainedMessages:
         """Returns whether a tenant has a list, or messages in a journal."""
         return bool(self._journals.size(subject) or self._rows.get(rows.RETAINED_TENANT + subject))
 
-    def needs_trim(self, keep: Keep, now: int, shared: bool) -> bool:
-        """Returns whether `trim` may have something to do, in an entry that is `shared` or not.
+    def needs_trim(self, keep: Keep, now: int) -> bool:
+        """Returns whether `trim` may have something to do.
 
         `SideRows` then proposes an entry. Otherwise the messages of an idle destination would never
         expire.
@@ -308,10 +308,7 @@ class RetainedMessages:
             self._journals.size(keep.destination) > self._journal_size_max(keep)
         ):
             return True
-        span = self._spans.get(keep.destination)
-        if shared:
-            return span is not None or self._shares.needs_trim(keep, now)
-        return span is not None and _exceeds(keep, span, now)
+        return keep.destination in self._spans or self._shares.needs_trim(keep, now)
 
     def dropped_ms(self, subject: Subject) -> int:
         """Returns the time up to which delivered messages of a destination or tenant may have been

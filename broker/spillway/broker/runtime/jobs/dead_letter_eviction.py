@@ -178,7 +178,7 @@ class DeadLetterEviction:
         if limit and (beyond_part := own - limit * led // self._context.config.shards) > 0:
             now = self._context.now_ms()
             self._reports.size(owner, now)  # This asks the other processes for a tenant's sizes.
-            excess = min(beyond_part, own + self._reports.dead(owner, now) - limit)
+            excess = min(beyond_part, own + self._reports.dead(owner) - limit)
         if not is_tenant(owner):
             stored, room = self._disk_share.dead_letters(destination)
             beyond_part = own - room * led // max(1, len(self._shards))

@@ -20,7 +20,6 @@ from heapq import nsmallest
 from itertools import islice
 
 import grpc
-from spillway.broker.core import features
 from spillway.broker.core.diagnosis.incidents import (
     WATCHED_DESTINATIONS_MAX,
     DeadLetterWatch,
@@ -29,7 +28,7 @@ from spillway.broker.core.diagnosis.incidents import (
     Incidents,
     joined,
 )
-from spillway.broker.core.queue_names import DestinationName, Subject, destination_of, is_tenant
+from spillway.broker.core.queue_names import DestinationName, Subject, destination_of
 from spillway.broker.errors import BrokerError
 from spillway.broker.runtime.jobs.failing_tenants import (
     ASK_SECONDS,
@@ -115,14 +114,7 @@ class IncidentWatch:
             len({shard for response in responses for shard in response.shards})
             == self._context.config.shards
         )
-        # Below the feature level HEALTH, `tenant_watch` does nothing, so tenants are judged here,
-        # too.
-        notifier = self._incidents.check(
-            health_reports,
-            complete,
-            self._context.now_ms(),
-            tenants=not self._meta.feature(features.HEALTH),
-        )
+        notifier = self._incidents.check(health_reports, complete, self._context.now_ms())
         for notification in notifier[:NOTIFICATIONS_PER_CHECK_MAX]:
             if await self._notifier.notify(notification):
                 # Until this call, `Incidents.check` returns the same notice at every check, which
@@ -168,7 +160,6 @@ class IncidentWatch:
                     due=incident.due,
                     told=incident.reported,
                     acked=incident.acked,
-                    delivered=incident.delivered,
                 )
                 for incident in known.incidents.values()
             ],
@@ -200,7 +191,6 @@ class IncidentWatch:
                     incident.due,
                     incident.told,
                     incident.acked,
-                    incident.delivered,
                 )
                 for incident in memory.incidents
             ),
@@ -262,20 +252,13 @@ class IncidentWatch:
             )
 
         snapshot = await self._failing.snapshot()
-        now = self._context.now_ms()
         health_reports = [*found.values(), *islice(self._failures(snapshot), HEALTH_REPORTS_MAX)]
-        if self._meta.feature(features.HEALTH):
-            # `shared` is about the tenants that share the destination's URL, having none of their
-            # own. `shared_ms` is their last delivery, which shows whether that URL works.
-            health_reports += [
-                DeliveryHealth(name, delivered_ms=self._failing.shared_ms(name))
-                for name in sorted({*with_incidents, *snapshot.shared})
-            ]
-        else:
-            for incident in request.memory.incidents:
-                subject = Subject(incident.subject)
-                if is_tenant(subject) and (delivered_ms := self._shards.delivered_ms(subject, now)):
-                    health_reports.append(DeliveryHealth(subject, delivered_ms=delivered_ms))
+        # `shared` is about the tenants that share the destination's URL, having none of their
+        # own. `shared_ms` is their last delivery, which shows whether that URL works.
+        health_reports += [
+            DeliveryHealth(name, delivered_ms=self._failing.shared_ms(name))
+            for name in sorted({*with_incidents, *snapshot.shared})
+        ]
         response.standings.extend(
             pb.Standing(**report._asdict()) for report in joined(health_reports).values()
         )
@@ -284,23 +267,13 @@ class IncidentWatch:
     def _failures(self, snapshot: FailureSnapshot) -> Iterator[DeliveryHealth]:
         """Yields what fails here, as far as the meta group's leader needs to know.
 
-        `parked` has whole destinations, and their messages without a tenant. From the feature level
-        HEALTH on, a few failing tenants that share a destination's URL suffice to recognise an
-        outage. Below it, the leader notifies about each tenant, and so needs all that are `blocked`
-        by a tripped breaker or a stuck queue.
+        `parked` has whole destinations, and their messages without a tenant. A few failing tenants
+        that share a destination's URL suffice to recognise an outage.
         """
         yield from snapshot.parked.values()
-        if self._meta.feature(features.HEALTH):
-            yield from (
-                report for health_reports in snapshot.shared.values() for report in health_reports
-            )
-        else:
-            yield from (
-                DeliveryHealth(subject, fails=True, since_ms=failing.since_ms)
-                for tenants in snapshot.tenants.values()
-                for subject, failing in tenants.items()
-                if failing.blocked
-            )
+        yield from (
+            report for health_reports in snapshot.shared.values() for report in health_reports
+        )
 
 
 def health_of(report: pb.Standing) -> DeliveryHealth:

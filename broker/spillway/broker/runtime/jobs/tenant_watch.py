@@ -19,7 +19,7 @@ from typing import Any, Protocol
 
 import grpc
 from msgspec.structs import replace
-from spillway.broker.core import features, rows
+from spillway.broker.core import rows
 from spillway.broker.core.admission import prices
 from spillway.broker.core.diagnosis import tenant_health
 from spillway.broker.core.diagnosis.incidents import (
@@ -153,8 +153,6 @@ class TenantWatch:
         )
         self._checked_at = begin
         led = self._shards.led()
-        if not self._meta.feature(features.HEALTH):
-            return
         await context.spare_time.finish(self._load(led))
         if not led or not (
             self._watched

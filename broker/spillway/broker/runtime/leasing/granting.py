@@ -389,7 +389,7 @@ class Granter:
         while unscheduled and work_left > 0:
             shard = self._shards.leading(unscheduled[0])
             # A leader whose directory lacks a move that its shard knows of must wait.
-            # `Leader.follow_moves` lists the shard again when the directory has caught up.
+            # `Leader.follow_directory` lists the shard again when the directory has caught up.
             if shard is None or self._colocation.revision < shard.state.placed:
                 unscheduled.pop(0)
                 continue

@@ -6,8 +6,7 @@ Reports are always a little late. So a storage quota may be exceeded by what com
 them. A rate, which is divided by offered load, may be exceeded while offered load moves between
 nodes. A node that has not heard from another one for a while forgets what it reported.
 
-Reports travel through `report_tree`, which pools them. Below feature level LARGE, every node calls
-every other one instead.
+Reports travel through `report_tree`, which pools them.
 
 A report has one `Tally` of figures for each subject. The hub is the process at the root of the
 tree.
@@ -17,12 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass, field
 
-import grpc
-from spillway.broker.core import features
 from spillway.broker.core.breaker_states import PROBERS, probe_chance
 from spillway.broker.core.policy import UNLIMITED, Adaptive, Policy
 from spillway.broker.core.queue_names import DestinationName, Subject, count_parts, is_tenant
@@ -30,20 +26,16 @@ from spillway.broker.core.scheduler import Scheduler, tallies
 from spillway.broker.core.scheduler.limit_parts import (
     NOBODY,
     TenantParts,
-    part_of_limit,
     pooled_part,
     weight_of,
 )
 from spillway.broker.core.scheduler.tallies import Tallies, Tally
 from spillway.broker.core.tenant_settings import LIMITS
-from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.limits.backlog_sizes import BacklogSizes
 from spillway.broker.runtime.limits.report_tree import ReportTree
-from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.replica.breakers import Breakers
-from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest, ShareResponse
 from xxhash import xxh32_intdigest
 
 # The time between regular reports of a busy process, and of an idle one.
@@ -55,31 +47,12 @@ SHARE_SECONDS_MAX = 1.0
 BREAKERS_SECONDS = 0.7
 # After this many subjects, a loop lets other tasks run.
 PAGE = 500
-# A report or a question that is not repeated within this time no longer counts.
+# A question that is not repeated within this time no longer counts.
 FORGET_MS = 3_000
 # The others are asked for the bytes of at most this many tenants, which bounds a report.
 ASKED_MAX = 4_096
 # The hub adds up the reports of all nodes, so it may rest this long between exchanges.
 HUB_SECONDS_MAX = 5.0
-
-
-@dataclass(slots=True, eq=False)
-class _Report:
-    """The latest report of another node, below feature level LARGE."""
-
-    number: int = 0
-    at_ms: int = 0
-    subjects: Tallies = field(default_factory=dict)
-
-
-@dataclass(slots=True, eq=False)
-class _Question:
-    """A standing request for a subject's bytes on other nodes. It lapses when `size` or `retained`
-    stops asking."""
-
-    wanted_ms: int
-    # For each node, the bytes and when it reported them. Pooled reports do not use this.
-    responses: dict[str, tuple[int, int]] = field(default_factory=dict)
 
 
 class PeerReports:
@@ -92,15 +65,11 @@ class PeerReports:
         scheduler: Scheduler,
         breakers: Breakers,
         members: Members,
-        links: Links,
         news: asyncio.Event,
         pool: ReportTree,
-        pooled: Callable[[], bool],
     ) -> None:
-        """`news`: is set when the others should hear something soon. `pooled`: returns whether all
-        nodes use the pool."""
+        """`news`: is set when the others should hear something soon."""
         self.pool = pool
-        self._pooled = pooled
         self._tenants = TenantParts()
         self._others: Tallies = {}  # all other processes together, by the pool
         self._context = context
@@ -108,16 +77,10 @@ class PeerReports:
         self._scheduler = scheduler
         self._breakers = breakers
         self._members = members
-        self._links = links
         self._news = news
-        # Receivers ignore a report with a lower number than the last. Starting from the clock keeps
-        # the numbers growing across a restart.
-        self._number = context.now_ms()
-        self._reports: dict[str, _Report] = {}
-        self._questions: dict[Subject, _Question] = {}
-        self._calls: dict[str, asyncio.Task[None]] = {}
-        # When the last report without news went out; -inf: the last one had some.
-        self._empty_report_at = -math.inf
+        # The subjects whose bytes the others are to report, and when `size` or `retained` last
+        # asked for each.
+        self._questions: dict[Subject, int] = {}
         # The breakers in the last report, and when they were listed.
         self._tripped: Tallies = {}
         self._tripped_at = -math.inf
@@ -125,46 +88,31 @@ class PeerReports:
 
     # What is elsewhere
 
-    def _current(self, now: int) -> Iterator[Tallies]:
-        """Yields the reports of others that still count."""
-        if self._pooled():
-            yield self._others
-            return
-        for report in self._reports.values():
-            if now - report.at_ms < FORGET_MS:
-                yield report.subjects
-
     def size(self, subject: Subject, now: int) -> int:
         """Returns the bytes of a subject on all other nodes. Of a tenant it is 0 at first: then the
         others are asked."""
-        reported = self.reported_size(subject, now)
-        if not is_tenant(subject):
-            return reported
-        question = self._questions.get(subject)
-        if question is None:
-            if len(self._questions) < ASKED_MAX and len(self._members.processes) > 1:
-                self._questions[subject] = _Question(now)
+        if is_tenant(subject):
+            if subject in self._questions:
+                self._questions[subject] = now
+            elif len(self._questions) < ASKED_MAX and len(self._members.processes) > 1:
+                self._questions[subject] = now
                 self._news.set()
-            return reported
-        question.wanted_ms = now
-        return reported or sum(
-            size for size, at_ms in question.responses.values() if now - at_ms < FORGET_MS
-        )
+        return self.reported_size(subject)
 
-    def reported_size(self, subject: Subject, now: int) -> int:
+    def reported_size(self, subject: Subject) -> int:
         """Works like `size`, but asks nobody. So it knows a tenant's bytes only while some process
         asks for them."""
-        return sum(report[subject].size for report in self._current(now) if subject in report)
+        return self._others.get(subject, NOBODY).size
 
-    def dead(self, subject: Subject, now: int) -> int:
+    def dead(self, subject: Subject) -> int:
         """Returns the bytes of a subject's dead letters on all other nodes. A tenant's are known
         only after `size` has asked for it."""
-        return sum(report[subject].dead for report in self._current(now) if subject in report)
+        return self._others.get(subject, NOBODY).dead
 
     def retained(self, destination: DestinationName, now: int) -> int:
         """Returns the bytes of a destination's retained messages in all other processes. It is 0 at
         first: then the others are asked."""
-        self._questions.setdefault(destination, _Question(now)).wanted_ms = now
+        self._questions[destination] = now
         return self._others.get(destination, NOBODY).retained
 
     @property
@@ -172,15 +120,10 @@ class PeerReports:
         """How many processes the cluster has."""
         return len(self._members.processes)
 
-    def oldest(self, subject: Subject, now: int) -> int:
+    def oldest(self, subject: Subject) -> int:
         """Returns when the oldest message of a subject came, in ms since 1970, among those on other
         nodes; 0 if none is known."""
-        ages = [
-            reported.oldest_ms
-            for report in self._current(now)
-            if (reported := report.get(subject)) is not None
-        ]
-        return min((age for age in ages if age), default=0)
+        return self._others.get(subject, NOBODY).oldest_ms
 
     # The exchange
 
@@ -225,9 +168,9 @@ class PeerReports:
 
         now = self._context.now_ms()
         self._questions = {
-            subject: question
-            for subject, question in self._questions.items()
-            if now - question.wanted_ms < FORGET_MS
+            subject: asked_ms
+            for subject, asked_ms in self._questions.items()
+            if now - asked_ms < FORGET_MS
         }
         # The others divide each tenant's limit by these offered loads
         # (`core.scheduler.limit_parts`). The next three additions are the questions for tenants'
@@ -251,11 +194,7 @@ class PeerReports:
     def _tripped_breakers(self) -> Tallies:
         """Returns the tallies of the breakers that others must keep tripped, too."""
         now = self._context.clock.monotonic()
-        if (
-            self._breakers.has_news
-            or now - self._tripped_at >= BREAKERS_SECONDS
-            or not self._pooled()
-        ):
+        if self._breakers.has_news or now - self._tripped_at >= BREAKERS_SECONDS:
             before, self._tripped, self._tripped_at = self._tripped, {}, now
             for subject, until in self._breakers.tripped_for_others():
                 tally = before.get(subject)
@@ -264,45 +203,17 @@ class PeerReports:
                 self._tripped[subject] = tally
         return self._tripped
 
-    async def report(self) -> ShareRequest:
-        """Returns `tally` as a request to another node, for clusters that do not pool reports."""
-        self._number += 1
-        request = ShareRequest(node_id=self._members.own.node_id, number=self._number)
-        for subject, tally in (await self.tally()).items():
-            if tally != Tally(asked=1):
-                request.subjects.add(
-                    subject=subject,
-                    message_bytes=tally.size,
-                    oldest_unix_ms=tally.oldest_ms,
-                    demand=tally.offered_load,
-                    parked_until_unix_ms=tally.until_ms,
-                    opened=bool(tally.reset),
-                )
-        request.asked.extend(self._questions)
-        return request
+    async def follow(self, others: Tallies, changed: Collection[Subject] | None) -> None:
+        """Acts on the sum of the others' reports. `changed` has the subjects whose tallies have
+        changed since the last call, if that is known."""
+        self._others = others
+        # Without the others' offered loads, it would take each tenant to have work only here.
+        self._tenants.receive(others)
+        await self._divide_limits()
+        self._follow_breakers(changed)
 
-    def receive(self, request: ShareRequest) -> ShareResponse:
-        """Takes another node's report, and responds with the sizes that it asks for."""
-        if request.node_id in self._members and request.node_id != self._members.own.node_id:
-            report = self._reports.setdefault(request.node_id, _Report())
-            if request.number > report.number:
-                report.number = request.number
-                report.at_ms = self._context.now_ms()
-                report.subjects = {}
-                for subject in request.subjects:
-                    tallies.add(report.subjects, {Subject(subject.subject): _tally_of(subject)})
-                self._follow_breakers()
-        response = ShareResponse()
-        for asked in request.asked[:ASKED_MAX]:
-            if count_parts(asked) == 2 and (
-                size := self._backlog_sizes.sizes(Subject(asked)).backlog
-            ):
-                response.subjects.append(SharedSubject(subject=asked, message_bytes=size))
-        return response
-
-    def _follow_breakers(self, changed: Collection[Subject] | None = None) -> None:
-        """Trips and resets breakers here as the other processes report them. `changed` has the
-        subjects whose reports have changed since the last call, if that is known."""
+    def _follow_breakers(self, changed: Collection[Subject] | None) -> None:
+        """Trips and resets breakers here as the other processes report them."""
         if (
             changed is None
             or self._context.clock.monotonic() - self._followed_at >= BREAKERS_SECONDS
@@ -311,34 +222,31 @@ class PeerReports:
         now = self._context.now_ms()
         tripped: dict[Subject, int] = {}
         reset: set[Subject] = set()
-        for report in self._current(now):
-            for subject, reported in report.items():
-                if reported.tripped and reported.until_ms > now:
-                    if reported.until_ms > tripped.get(subject, 0):
-                        tripped[subject] = reported.until_ms
-                elif reported.reset:
-                    reset.add(subject)
+        for subject, reported in self._others.items():
+            if reported.tripped and reported.until_ms > now:
+                tripped[subject] = reported.until_ms
+            elif reported.reset:
+                reset.add(subject)
         # Without this, each process would go on sending to a failing receiver until its own
         # failures trip the breaker.
         self._breakers.follow_others(tripped, reset, changed)
-        if self._context.feature(features.PERMITS):
-            # After a success elsewhere, every process should find out at once whether its own
-            # messages pass, too. Until then they share the probes, or a failing receiver would get
-            # one from each process.
-            self._breakers.share_probes(
-                {
-                    subject: probe_chance(reported.tripped, self._rank(subject) >= reported.prober)
-                    for subject, reported in self._others.items()
-                    if reported.tripped >= PROBERS and not reported.reset
-                }
-            )
+        # After a success elsewhere, every process should find out at once whether its own
+        # messages pass, too. Until then they share the probes, or a failing receiver would get
+        # one from each process.
+        self._breakers.share_probes(
+            {
+                subject: probe_chance(reported.tripped, self._rank(subject) >= reported.prober)
+                for subject, reported in self._others.items()
+                if reported.tripped >= PROBERS and not reported.reset
+            }
+        )
 
     def _rank(self, subject: Subject) -> int:
         """Returns this process's rank for probing a tripped breaker. The hash spreads that role
         over the processes."""
         return xxh32_intdigest(self._members.process_id.encode() + subject)
 
-    async def divide_limits(self) -> None:
+    async def _divide_limits(self) -> None:
         """Takes this node's part of every limit. Lets other tasks run meanwhile."""
         now = self._context.now_ms()
         for i, (name, policy) in enumerate(self._backlog_sizes.shared()):
@@ -351,19 +259,7 @@ class PeerReports:
             ):
                 continue
             own = self._scheduler.offered_load(name)
-            if self._pooled():
-                part = pooled_part(
-                    own, self._others.get(name, NOBODY), len(self._members.processes)
-                )
-            else:
-                others = [
-                    report[name].offered_load for report in self._current(now) if name in report
-                ]
-                part = part_of_limit(
-                    own,
-                    [offered_load for offered_load in others if offered_load > 0],
-                    len(self._members),
-                )
+            part = pooled_part(own, self._others.get(name, NOBODY), len(self._members.processes))
             tenants = (
                 self._tenants.fractions(name, len(self._members.processes), now)
                 if self._divides_by_tenant(name, policy)
@@ -381,14 +277,8 @@ class PeerReports:
         )
 
     def _divides_by_tenant(self, name: DestinationName, policy: Policy) -> bool:
-        """Returns whether each tenant's limit is divided by that tenant's own offered load. Older
-        nodes divide the limits of tenants like that of their destination. While the cluster has
-        such nodes, all must do so, or the parts would not add up."""
-        return (
-            len(self._members.processes) > 1
-            and self._context.feature(features.TENANT_LIMITS)
-            and self._limits_tenants(name, policy)
-        )
+        """Returns whether each tenant's limit is divided by that tenant's own offered load."""
+        return len(self._members.processes) > 1 and self._limits_tenants(name, policy)
 
     async def run(self) -> None:
         """Exchanges reports and acts on them, for as long as the process runs."""
@@ -403,24 +293,13 @@ class PeerReports:
                 continue
 
             begin = clock.monotonic()
-            rest_min, rest_max = SHARE_SECONDS / 5, SHARE_SECONDS_MAX
-            changed = None
-            if self._pooled():
-                tally = await self.tally()
-                exchange_began = clock.monotonic()
-                self._others = await self.pool.exchange(tally)
-                changed = self.pool.changed
-                begin += clock.monotonic() - exchange_began  # waiting for a peer is no work
-                # `TenantParts` needs the others' offered loads for `divide_limits`. Without them,
-                # it would take each tenant to have work only here.
-                self._tenants.receive(self._others)
-                rest_min = max(rest_min, self.pool.rest_seconds)
-                if not self.pool.upstream():
-                    rest_max = HUB_SECONDS_MAX
-            else:
-                self._send_to_all(await self.report(), begin)
-            await self.divide_limits()
-            self._follow_breakers(changed)
+            tally = await self.tally()
+            exchange_began = clock.monotonic()
+            others = await self.pool.exchange(tally)
+            begin += clock.monotonic() - exchange_began  # waiting for a peer is no work
+            await self.follow(others, self.pool.changed)
+            rest_min = max(SHARE_SECONDS / 5, self.pool.rest_seconds)
+            rest_max = SHARE_SECONDS_MAX if self.pool.upstream() else HUB_SECONDS_MAX
 
             # The loop pauses even if news keeps coming. The pause grows with the work, so that very
             # many destinations take only a small part of the process's time.
@@ -437,7 +316,6 @@ class PeerReports:
         idle_timer = self._context.idle_timer
         while (
             idle_timer.idle()
-            and self._pooled()
             and self.pool.silent
             and not self._news.is_set()
             and not self._breakers.tripped_elsewhere
@@ -447,41 +325,3 @@ class PeerReports:
             async with asyncio.timeout(SHARE_SECONDS_MAX if idle_timer.idle() else SHARE_SECONDS):
                 await self._news.wait()
         self._news.clear()
-
-    def _send_to_all(self, request: ShareRequest, now: float) -> None:
-        has_news = bool(request.subjects or request.asked)
-        # An idle node should cost little.
-        if has_news or now - self._empty_report_at >= SHARE_SECONDS_MAX:
-            self._empty_report_at = -math.inf if has_news else now
-            for peer in self._members:
-                if peer != self._members.own.node_id and (
-                    peer not in self._calls or self._calls[peer].done()
-                ):
-                    self._calls[peer] = asyncio.get_running_loop().create_task(
-                        self._send_to(peer, request)
-                    )
-
-    async def _send_to(self, peer: str, request: ShareRequest) -> None:
-        try:
-            response: ShareResponse = await self._links.to(peer).share.Share(
-                request, timeout=FORGET_MS / 1000
-            )
-        except (grpc.aio.AioRpcError, Unavailable):
-            return  # it will hear the next one
-        now = self._context.now_ms()
-        reported = {subject.subject: subject.message_bytes for subject in response.subjects}
-        for asked in request.asked:
-            if (question := self._questions.get(Subject(asked))) is not None:
-                question.responses[peer] = (reported.get(asked, 0), now)
-
-
-def _tally_of(reported: SharedSubject) -> Tally:
-    offered_load = math.ceil(reported.demand) if 0 < reported.demand < math.inf else 0
-    return Tally(
-        reported.message_bytes,
-        reported.oldest_unix_ms,
-        offered_load,
-        tripped=int(reported.parked_until_unix_ms > 0),
-        until_ms=reported.parked_until_unix_ms,
-        reset=int(reported.opened),
-    )

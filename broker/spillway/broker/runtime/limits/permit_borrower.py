@@ -19,7 +19,6 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 import grpc
-from spillway.broker.core import features
 from spillway.broker.core.queue_names import Subject, join_subject
 from spillway.broker.core.scheduler import Scheduler, Tenant
 from spillway.broker.core.scheduler.permit_claims import Claim
@@ -112,15 +111,13 @@ class PermitBorrower:
         self._running = False
 
     def follow_cluster(self) -> None:
-        """Switches permits on once there are several processes, and all of them know permits."""
+        """Switches permits on once there are several processes."""
         # `runtime.node` calls this at every change of the directory, even before `run` has set
         # `on_permit_change`. A flow that asked for permits then would never get a claim. Without
         # permits, the scheduler divides `leases_max` like a rate, with at least one lease for each
         # process.
         if self._running:
-            self._scheduler.use_permits(
-                len(self._members.processes) > 1 and self._context.feature(features.PERMITS)
-            )
+            self._scheduler.use_permits(len(self._members.processes) > 1)
 
     def wake(self, process: str) -> None:
         """Calls a lender at once, because it has news."""

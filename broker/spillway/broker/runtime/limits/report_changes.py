@@ -56,18 +56,11 @@ class Sender:
             return not self._is_withdrawn
         return bool(self._changed) or not self._follows or now - self.sent_at >= REPEAT_SECONDS
 
-    def begin(
-        self, number: int, listed: Tallies, included: Tallies, now: float, *, takes_changes: bool
-    ) -> PoolRequest:
+    def begin(self, number: int, listed: Tallies, included: Tallies, now: float) -> PoolRequest:
         """Begins a call, and returns a request with its lists and numbers."""
         changed, self._changed = self._changed, {}
         request = PoolRequest(number=number)
-        if (
-            takes_changes
-            and self._follows
-            and len(changed) < len(listed)
-            and now - self._whole_at < WHOLE_SECONDS
-        ):
+        if self._follows and len(changed) < len(listed) and now - self._whole_at < WHOLE_SECONDS:
             request.follows = self._follows
             request.tallies = tallies.encode(
                 {subject: listed.get(subject, REMOVED) for subject in changed}

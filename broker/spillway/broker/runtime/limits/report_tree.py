@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 
 import grpc
-from spillway.broker.core import features
 from spillway.broker.core.queue_names import Subject
 from spillway.broker.core.scheduler import tallies
 from spillway.broker.core.scheduler.tallies import Tallies, Tally
@@ -56,7 +55,6 @@ class ReportTree:
     ) -> None:
         """`news`: is set when the next exchange should come soon."""
         self._instruments = context.instruments
-        self._feature = context.feature
         self._now = context.clock.monotonic
         self._members = members
         self._leaders = leaders
@@ -243,8 +241,7 @@ class ReportTree:
             return False
 
         self._number += 1
-        takes_changes = self._feature(features.REPORT_CHANGES)
-        request = sender.begin(self._number, listed, included, now, takes_changes=takes_changes)
+        request = sender.begin(self._number, listed, included, now)
         request.process_id = self._members.process_id
         request.down = down
         request.urgent = self._is_urgent and not down

@@ -7,7 +7,6 @@ redrives. When a whole destination is full, its small tenants go on in a `Reserv
 
 from __future__ import annotations
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ANY
 from spillway.broker.core.policy import UNBOUNDED, Policy, Retention, tenant_retention
 from spillway.broker.core.queue_names import (
@@ -189,18 +188,14 @@ class StorageQuotas:
         To add them up, every process reads the tenant's rows in all its shards. If that were asked
         for each message, each process would work for all active tenants of the cluster.
         """
-        if (
-            bytes_max < LARGE_QUOTA_BYTES
-            or self._reports.processes <= SCATTERED_PROCESSES
-            or not self._context.feature(features.LARGE)  # only then do reports name tenants
-        ):
+        if bytes_max < LARGE_QUOTA_BYTES or self._reports.processes <= SCATTERED_PROCESSES:
             return False
         destination = destination_of(subject)
         total = self._local_usage.get(destination)
         if total is None or now - total.at_ms > USAGE_MS:
             total = QuotaUsage(now, *self._backlog_sizes.stored_sizes(destination))
             self._local_usage.put(destination, total)
-        elsewhere = self._reports.reported_size(subject, now) + self._reports.dead(subject, now)
+        elsewhere = self._reports.reported_size(subject) + self._reports.dead(subject)
         if (total.backlog() + total.dead + elsewhere + size) * FAR_TIMES > bytes_max:
             self._near_until.put(subject, now + NEAR_MS)
         if now < self._near_until.get(subject, 0):
@@ -221,7 +216,7 @@ class StorageQuotas:
     def _too_old(self, subject: Subject, age_ms_max: int, now: int) -> str | None:
         age = now - min(
             self._backlog_sizes.oldest.get(subject) or now,
-            self._reports.oldest(subject, now) or now,
+            self._reports.oldest(subject) or now,
         )
         if age <= age_ms_max:
             return None
@@ -267,7 +262,7 @@ class StorageQuotas:
             usage = QuotaUsage(now, size + self._reports.size(subject, now), overhead)
             # Dead letters with a quota of their own take no room from new messages.
             if not self._backlog_sizes.evicts_dead_letters(destination_of(subject)):
-                usage.dead = dead + self._reports.dead(subject, now)
+                usage.dead = dead + self._reports.dead(subject)
             self._usage.put(subject, usage)
         return usage
 

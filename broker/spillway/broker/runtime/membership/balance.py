@@ -12,7 +12,6 @@ import logging
 from collections.abc import Awaitable
 
 import grpc
-from spillway.broker.core import features
 from spillway.broker.errors import BrokerError, RequestError
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.joining import JoinCoordinator
@@ -129,7 +128,7 @@ class Balance:
             # without contact finds the others again, or learns that it was removed.
             await self._attempt("introduce this node", self._joining.introduce())
         await self._attempt("remove replicas", self._placement.end_replicas())
-        if self._meta.leading and self._meta.feature(features.MEMBERS):
+        if self._meta.leading:
             # A node that is being removed stays in the meta group and in the directory until this
             # has found it without shards.
             await self._attempt("remove nodes", self._joining.let_go())

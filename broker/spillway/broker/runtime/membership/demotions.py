@@ -15,7 +15,6 @@ import asyncio
 import logging
 from collections import Counter
 
-from spillway.broker.core import features
 from spillway.broker.core.directory.items import Demotion
 from spillway.broker.core.sickness.verdicts import Judge, by_operator, refusal
 from spillway.broker.errors import NotFound, RequestError, Unavailable
@@ -70,8 +69,6 @@ class Demotions:
         context, meta = self._context, self._meta
         while True:
             await context.idle_timer.pause(POLL_SECONDS)
-            if not meta.feature(features.DEMOTIONS):
-                continue
             # The Raft host has no access to the directory, so it gets a copy of the names. It only
             # avoids them when it chooses a successor, and hands nothing over because of them.
             self._host.demoted = set(meta.directory.demoted)

@@ -13,7 +13,6 @@ from collections.abc import Callable
 
 from spillway.broker.core import directory as d
 from spillway.broker.core import features
-from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.cluster.errors import StoreRefused
@@ -55,35 +54,22 @@ class Levels:
         ] or self._members:
             hello = self._host.hello_of(node_id)
             ranges[node_id] = (
-                None
-                if hello is None
-                else features.reported_levels(hello.feature_min, hello.feature_max)
+                None if hello is None else features.Range(hello.feature_min, hello.feature_max)
             )
         ranges[self._members.own.node_id] = self.own
         return ranges
 
     async def raise_level(self) -> None:
-        """Raises the cluster's level if every node can follow. Works on the meta group's leader.
+        """Raises the cluster's level as far as it can. Works on the meta group's leader.
 
         What a node said over an earlier connection does not count. It may run another version now,
         and would be lost with an entry that it cannot read.
         """
-        nodes = self._of_nodes()
-        ranges = [levels for levels in nodes.values() if levels is not None]
-        # A node without a connection may still run an old version.
-        if len(ranges) < len(nodes):
-            return
         present_level = self._meta.directory.level
-        level = features.next_level(present_level, ranges)
+        level = features.next_level(present_level, self._of_nodes().values())
         if level != present_level:
-            log.info("feature level %d: every node supports it", level)
+            log.info("raising the feature level to %d", level)
             await self._meta.raise_level(level)
-
-    def is_limited_below(self, level: int) -> bool:
-        """Returns whether this node or a connected one cannot work at a level."""
-        return any(
-            levels is not None and levels.high < level for levels in self._of_nodes().values()
-        )
 
     def rising(self) -> bool:
         """Returns whether the cluster's level is about to be raised, as far as this node can
@@ -91,34 +77,6 @@ class Levels:
         # While this is true, `freshness` keeps a starting process from serving clients, for a few
         # seconds at most.
         level = self._meta.directory.level
-        return not self._meta.feature(self.own.high) and not self.is_limited_below(level + 1)
-
-    def require(self, level: int, what: str) -> None:
-        """Checks that the cluster has reached a level. Raises Unavailable, which names the nodes
-        that hold it back.
-
-        `what` says in words what the level allows.
-        """
-        if self._meta.feature(level):
-            return
-        behind = [
-            f"{node_id} (does not respond)"
-            if levels is None
-            else f"{node_id} (supports up to level {levels.high})"
-            for node_id, levels in sorted(self._of_nodes().items())
-            if levels is None or levels.high < level
-        ]
-        raise Unavailable(
-            f"the cluster is at feature level {self._meta.directory.level}, and {what} only from "
-            f"level {level}: "
-            + (
-                f"first upgrade every node; the cluster is waiting for {', '.join(behind)}"
-                if behind
-                else "the level is about to be raised; try again"
-            )
+        return not self._meta.feature(self.own.high) and all(
+            levels is None or levels.high > level for levels in self._of_nodes().values()
         )
-
-    def require_members(self) -> None:
-        """Checks that nodes may come and go at the cluster's level. Raises Unavailable, which names
-        the nodes that hold it back."""
-        self.require(features.MEMBERS, "nodes join, drain and leave")

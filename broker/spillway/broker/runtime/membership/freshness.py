@@ -20,8 +20,9 @@ call. A leaderless node goes on granting: there may be no leader anywhere, and s
 one. After ELECTION_SECONDS it steps aside, which asks its peers to hand it no shards. So shards
 stay where they are if all nodes are leaderless.
 
-A new cluster is founded at the lowest feature level, and raises that at once. Until then a process
-has not caught up: it would store records by older rules, or refuse what its version offers.
+A new cluster is founded at the lowest feature level, and old data has a low one, too. Below
+`features.BASELINE` a process can write nothing, so it counts as leaderless. It also waits a moment
+for a higher level, as it would refuse what its version offers.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
+from spillway.broker.core import features
 from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.process.context import Context
@@ -169,6 +171,7 @@ class Freshness:
             is_turning = host.turned is not None and now - host.turned < SILENT_SECONDS
             self.led = (
                 is_turning
+                and self._context.feature(features.BASELINE)
                 and host.is_led(META_GROUP)
                 and (self.led or host.groups[META_GROUP].caught_up)
             )

@@ -214,9 +214,6 @@ class JoinCoordinator:
     async def _join(self, request: JoinRequest) -> None:
         config, new = self._context.config, request.member
         directory = self._meta.directory
-        # Below that feature level, an old node could not read the entry about a member, and would
-        # stop.
-        self._levels.require_members()
         if not directory.members:
             raise Unavailable(FORMING)
         cluster_id = self._members.cluster_id
@@ -247,8 +244,8 @@ class JoinCoordinator:
                     f"is {theirs}, but {ours} in this cluster, and cannot change; start the node "
                     f"with --{setting} {ours}",
                 )
-        if why := features.refusal(
-            directory.level, features.reported_levels(new.feature_min, new.feature_max)
+        if why := features.peer_refusal(
+            directory.level, features.Range(new.feature_min, new.feature_max)
         ):
             raise RequestError("feature_max", why)
         hello = (
@@ -288,9 +285,6 @@ class JoinCoordinator:
             await self._leave(node_id, leaving)
 
     async def _leave(self, node_id: str, leaving: int) -> None:
-        # Below that feature level, an old node could not read the entry about a member, and would
-        # stop.
-        self._levels.require_members()
         members = self._meta.directory.members
         if not members:
             raise Unavailable(FORMING)

@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.runtime.membership.presence import Presence
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.peers.node_status import NodeStatus, has_reliable_members
@@ -316,9 +315,6 @@ class Placement:
         that changes."""
         meta = self._meta
         directory = meta.directory
-        # Below this level, an old node could not read the entries that follow, and would stop.
-        if not meta.feature(features.MEMBERS):
-            return
         if not directory.members:
             founders = [
                 d.Member(peer.node_id, 0, peer.peer_address, peer.client_address)

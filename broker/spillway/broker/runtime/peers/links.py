@@ -3,7 +3,7 @@ order.
 
 All calls to peers, apart from Raft's own, get their gRPC channel from `Links`. `reroute` forwards
 records and settlements over an `OrderedStream`, because separate calls could overtake each other.
-Where all nodes support it, many requests travel in one gRPC message, a parcel. A `node_id` here may
+Many requests travel in one gRPC message, a parcel. A `node_id` here may
 name any process of a node.
 """
 
@@ -14,7 +14,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from itertools import chain, repeat
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
 
 import grpc
 from spillway.broker.errors import Unavailable
@@ -83,14 +83,6 @@ class Work(Protocol):
         """Is called if the request never left, so that it is safe to send again."""
 
 
-class _Way(NamedTuple):
-    """Says how requests travel. When that changes, a call finishes what it has sent, and the next
-    one begins."""
-
-    channel: grpc.aio.Channel
-    parcels: bool
-
-
 class OrderedStream:
     """Sends requests to one process in order, and matches the responses to them.
 
@@ -155,30 +147,26 @@ class OrderedStream:
         while await self._serve():
             pass
 
-    def _way(self) -> _Way:
-        return _Way(self._link.channel, self._links.takes_parcels())
-
     async def _serve(self) -> bool:
         """Makes one call and waits for its end. Returns True if everything got a response and there
-        is a new way by now."""
-        way = self._way()
-        service = "spillway.peer.v1.ForwardService" if way.parcels else "spillway.v1.QueueService"
+        is a new channel by now."""
+        channel = self._link.channel
         why = "the stream ended"
-        way_changed = False
+        channel_changed = False
         tasks: list[asyncio.Task[None]] = []
         call: Any = None
 
         try:
-            call = way.channel.stream_stream(f"/{service}/{self._method}")()
+            call = channel.stream_stream(f"/spillway.peer.v1.ForwardService/{self._method}")()
             hangs = self._hangs = asyncio.get_running_loop().create_future()
             reader, writer = tasks = [
-                asyncio.create_task(self._read(call, way)),
-                asyncio.create_task(self._write(call, way)),
+                asyncio.create_task(self._read(call, channel)),
+                asyncio.create_task(self._write(call, channel)),
             ]
             await asyncio.wait((reader, writer, hangs), return_when=asyncio.FIRST_COMPLETED)
-            # The writer returns without an error only when the way has changed and nothing is in
-            # flight.
-            way_changed = (
+            # The writer returns without an error only when the channel has changed and nothing is
+            # in flight.
+            channel_changed = (
                 not reader.done()
                 and not hangs.done()
                 and not writer.cancelled()
@@ -207,9 +195,9 @@ class OrderedStream:
                         log.error(
                             "bug in the stream to node %s", self._link.node_id, exc_info=ended
                         )
-            if not way_changed:
+            if not channel_changed:
                 self._give_back(why)
-        return way_changed
+        return channel_changed
 
     def _give_back(self, why: str) -> None:
         """Returns all work to its senders. What was sent goes first, so that retries keep their
@@ -224,49 +212,47 @@ class OrderedStream:
         for work in out:
             work.unsent()
 
-    async def _write(self, call: Any, way: _Way) -> None:
-        """Sends requests until there is a new way and everything sent has a response, so that no
-        request overtakes another one on the new way."""
+    async def _write(self, call: Any, channel: grpc.aio.Channel) -> None:
+        """Sends requests until there is a new channel and everything sent has a response, so
+        that no request overtakes another one on the new channel."""
         while True:
-            while self._out and self._way() == way:
-                requests = self._take(FRAME_BYTES_SOFT_MAX if way.parcels else 0)
-                await call.write(
-                    Parcel(items=requests).SerializeToString() if way.parcels else requests[0]
-                )
-            if self._way() != way and not self._in_flight:
+            while self._out and self._link.channel is channel:
+                await call.write(Parcel(items=self._take()).SerializeToString())
+            if self._link.channel is not channel and not self._in_flight:
                 return
             self._wake_writer.clear()
             await self._wake_writer.wait()
-            if way.parcels and (pause := self._links.forwarding_pause()):
+            if pause := self._links.forwarding_pause():
                 await asyncio.sleep(pause)
 
-    def _take(self, room: int) -> list[bytes]:
-        """Returns the next requests, up to the one that fills `room` bytes. They count as sent."""
+    def _take(self) -> list[bytes]:
+        """Returns the next requests, up to the one that fills a parcel. They count as sent."""
+        room = FRAME_BYTES_SOFT_MAX
         requests: list[bytes] = []
         now = asyncio.get_running_loop().time()
-        while self._out and (room > 0 or not requests):
+        while self._out and room > 0:
             request, work = self._out.popleft()
             self._in_flight.sent(work, now)
             requests.append(request)
             room -= len(request)
         return requests
 
-    async def _read(self, call: Any, way: _Way) -> None:
+    async def _read(self, call: Any, channel: grpc.aio.Channel) -> None:
         """Hands each response to its work. In a parcel, a response may overtake others, and
         `skipped` says how many older requests still wait."""
         while (data := await call.read()) is not grpc.aio.EOF:
             # `InFlight` measures silence from here. Without it, a busy stream could be given up, or
             # be reported to `membership.peer_health` as stalled.
             self._in_flight.heard(asyncio.get_running_loop().time())
-            for response, skipped in self._responses_in(data) if way.parcels else ((data, 0),):
+            for response, skipped in self._responses_in(data):
                 if skipped >= len(self._in_flight):
                     raise WireInvalid("it sent a response without a request")
                 # The work is removed only afterwards. If its response is invalid, it is then
                 # reported as lost with all others.
                 self._in_flight.at(skipped).responded(response)
                 self._in_flight.remove(skipped)
-            # The writer waits for this moment to change to the new way.
-            if not self._in_flight and self._way() != way:
+            # The writer waits for this moment to change to the new channel.
+            if not self._in_flight and self._link.channel is not channel:
                 self._wake_writer.set()
 
     def _responses_in(self, data: bytes) -> Iterable[tuple[bytes, int]]:
@@ -369,16 +355,13 @@ class Links:
         members: Members,
         in_touch: Callable[[str], bool],
         leader_of: Callable[[int], str | None],
-        takes_parcels: Callable[[], bool],
         tls: TlsFiles | None = None,
     ) -> None:
         """`in_touch` returns whether Raft hears from a node, and `leader_of` the id of a shard's
-        leader, as far as known: they show whether it is worth waiting for a node. `takes_parcels`
-        returns whether all nodes have ForwardService."""
+        leader, as far as known: they show whether it is worth waiting for a node."""
         self._members = members
         self.in_touch = in_touch
         self.leader_of = leader_of
-        self.takes_parcels = takes_parcels
         self.forwarding_pause: Callable[[], float] = lambda: 0.0
         """Returns for how many seconds a request waits for others that could share its parcel."""
         self.on_settings_revisions: Callable[[str, Mapping[int, int]], None] = lambda *_: None

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from spillway.broker.core.entry import Option
-from spillway.broker.core.features import PARCELS
 from spillway.broker.core.outcomes import RENUMBERED
 from spillway.broker.core.queue_names import decode_queue, is_bulk
 from spillway.broker.runtime.peers.choices import encode_choice
@@ -124,7 +123,7 @@ class Reroute:
             own_leader.wake()
             return
         leader = self._leaders.of(shard)
-        if leader is None or not self._context.feature(PARCELS):
+        if leader is None:
             self.produce(shard, piece)
             return
 

@@ -1,9 +1,9 @@
 """Connects the directory to Raft: proposes changes to the meta group, and applies its entries.
 
 Every process reads destinations, routes, nodes and tokens from its own copy of the directory, which
-may lag a little. Only the meta group's leader can change them. Each such method checks the feature
-level, proposes a command, waits until it is applied, and turns a refusal into an error for the
-user. The rules themselves are in `core.directory`.
+may lag a little. Only the meta group's leader can change them. Each such method proposes a command,
+waits until it is applied, and turns a refusal into an error for the user. The rules themselves are
+in `core.directory`.
 """
 
 from __future__ import annotations
@@ -16,8 +16,6 @@ from contextlib import suppress
 from msgspec.structs import astuple
 from spillway.broker.core import directory, features
 from spillway.broker.core.access import (
-    ADMIN,
-    ISSUE,
     TOKENS_MAX_FOR_WRITE_KEYS,
     Link,
     Token,
@@ -53,11 +51,10 @@ from spillway.broker.runtime.destinations.field_rules import is_guarded
 from spillway.broker.runtime.destinations.warehouses import warehouse_of
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
-from spillway.contract.filters import level_in_batch, level_of_filter
 from spillway.contract.http.fields import levels
 from spillway.contract.limits import CONCURRENCY, NOTIFICATIONS, TENANT_WRITE_KEYS_MAX
-from spillway.contract.mapping.fields import OF_BATCH
 from spillway.v1.admin_service_pb2 import HttpTarget
+from spillway.v1.http_pb2 import Endpoint
 
 # Further changes are refused while this many wait to be proposed.
 PENDING_MAX = 1024
@@ -208,7 +205,7 @@ class MetaRuntime:
         self.check_level(destination)
         # This turns the delivery log on by default for a new HTTP target, and keeps that default
         # across later changes. A warehouse's messages are syncs, which are no deliveries.
-        logs = self.feature(features.DELIVERY_LOG) and not warehouse_of(destination)
+        logs = not warehouse_of(destination)
         before = self.get(destination.name)
         destination = with_default_log(destination, before, logs)
         change = await self._change(
@@ -230,7 +227,6 @@ class MetaRuntime:
         Call it before such settings are stored: the scheduler ignores the tenant settings of a
         destination without traits.
         """
-        self.require(features.NOTES)
         # The etag keeps this from undoing a concurrent change of the destination. After one, it
         # tries again.
         while (known := self.get(name)) is not None:
@@ -247,7 +243,6 @@ class MetaRuntime:
 
     async def enable_plans(self) -> None:
         """Makes all processes look for tracking plans. Raises Unavailable."""
-        self.require(features.PLANS)
         if not self.directory.has_plans:
             await self._change(lambda number: directory.EnablePlans(self.node_id, number))
 
@@ -263,7 +258,6 @@ class MetaRuntime:
     async def drop(self, name: str, etag: int) -> None:
         """Removes a destination. Raises NotFound, EtagMismatch, RequestError if a route leads to
         it, Unavailable."""
-        self.require(features.DELETION)
         change = await self._change(
             lambda number: directory.DropDestination(self.node_id, number, name, etag)
         )
@@ -275,7 +269,6 @@ class MetaRuntime:
 
     async def put_route(self, route: Route, create: bool, replace: bool, etag: int) -> Route:
         """Creates or replaces a route. Raises as `put`."""
-        self.check_level(route)
         change = await self._change(
             lambda number: directory.PutRoute(self.node_id, number, route, create, replace, etag)
         )
@@ -302,7 +295,6 @@ class MetaRuntime:
     ) -> int:
         """Takes a step of a move, and returns its revision; see directory.Move. Raises
         Unavailable."""
-        self.require(features.COLOCATION)
         change = await self._change(
             lambda number: directory.Move(self.node_id, number, after, tuple(closed), tuple(moved))
         )
@@ -343,7 +335,6 @@ class MetaRuntime:
         """Creates or replaces a node of the cluster. In the same entry, `assignments` gives the new
         nodes of each shard whose placement changes because of that. Raises AlreadyExists, NotFound,
         EtagMismatch, RequestError, Unavailable."""
-        self.require(features.MEMBERS)
         rows = _assignments(assignments or {})
         change = await self._change(
             lambda number: directory.PutMember(
@@ -354,8 +345,6 @@ class MetaRuntime:
             raise Unavailable(f"node {change.why} left the cluster during the call; try again")
         _raise_if_refused(change.outcome, f"node {member.node_id!r}", "node_id", "node_id", etag)
         if change.outcome == directory.FULL:
-            # Below this level the limit is lower, and the right advice is to upgrade.
-            self.require(features.LARGE)
             raise RequestError(
                 "node_id",
                 f"there are {directory.NODES_MAX} nodes, the limit for a cluster; remove one first",
@@ -366,7 +355,6 @@ class MetaRuntime:
     async def drop_member(self, node_id: str) -> None:
         """Forgets a node of the cluster. Raises NotFound, RequestError if a shard belongs there,
         Unavailable."""
-        self.require(features.MEMBERS)
         change = await self._change(
             lambda number: directory.DropMember(self.node_id, number, node_id, 0)
         )
@@ -378,7 +366,6 @@ class MetaRuntime:
 
     async def put_demotion(self, demotion: directory.Demotion) -> None:
         """Demotes a node, or lets it lead again. Raises NotFound, Unavailable."""
-        self.require(features.DEMOTIONS)
         change = await self._change(
             lambda number: directory.PutDemotion(self.node_id, number, demotion)
         )
@@ -399,7 +386,6 @@ class MetaRuntime:
             first: the nodes of the cluster, if the meta group knows none yet.
             cluster_id: the cluster's identity, if it has none yet.
         """
-        self.require(features.MEMBERS)
         rows = _assignments(assignments)
         change = await self._change(
             lambda number: directory.PlaceShards(
@@ -410,17 +396,8 @@ class MetaRuntime:
 
     async def put_token(self, token: Token) -> Token:
         """Makes a token. Raises RequestError, Unavailable."""
-        self.require(
-            features.SCOPES
-            if any(scope.action > ADMIN for scope in token.scopes)
-            else features.TOKENS
-        )
-        if any(scope.action == ISSUE for scope in token.scopes):
-            self.require(features.WRITE_KEYS)
-        # The type selects the stored shape. Only this one may have the newer scopes, and the
-        # directory allows more such tokens.
-        if self.feature(features.SCOPES):
-            token = TokenV2(*astuple(token))
+        # The type selects the stored shape.
+        token = TokenV2(*astuple(token))
         change = await self._change(lambda number: directory.PutToken(self.node_id, number, token))
         _raise_if_refused(change.outcome, f"token {token.token_id!r}", "token_id", "token_id", 0)
         if change.outcome == directory.FULL:
@@ -444,20 +421,22 @@ class MetaRuntime:
         by_customer: bool = False,
     ) -> WriteKey | None:
         """Adds a write key, ends one, or both. Returns the added key as it is stored, or None if
-        none was added. Raises RequestError, PermissionDenied, Unauthenticated, Unavailable.
+        none was added. Raises RequestError, PermissionDenied, Unauthenticated,
+        Unavailable."""
 
-        Below the level WRITE_KEY_SETTINGS, a key is stored without the fields of version 2.
-        """
-        self.require(features.WRITE_KEYS)
-
-        def command(number: int) -> Command:
-            head, rest = (self.node_id, number, tenant, now_ms), (old_id, old_expires_ms, issuer_id)
-            if self.feature(features.WRITE_KEY_SETTINGS):
-                return directory.ChangeWriteKeysV2(*head, new, *rest, by_customer)
-            plain = new and WriteKey(*astuple(new)[: len(WriteKey.__struct_fields__)])
-            return directory.ChangeWriteKeys(*head, plain, *rest)
-
-        change = await self._change(command)
+        change = await self._change(
+            lambda number: directory.ChangeWriteKeysV2(
+                self.node_id,
+                number,
+                tenant,
+                now_ms,
+                new,
+                old_id,
+                old_expires_ms,
+                issuer_id,
+                by_customer,
+            )
+        )
         if change.outcome == directory.EXISTS and isinstance(change.item, WriteKey):
             return None
         if change.outcome == directory.REVOKED:
@@ -491,7 +470,6 @@ class MetaRuntime:
     ) -> WriteKey:
         """Changes a write key's name or rate limit; see directory.UpdateWriteKey. Raises NotFound,
         PermissionDenied, Unavailable."""
-        self.require(features.WRITE_KEY_SETTINGS)
         change = await self._change(
             lambda number: directory.UpdateWriteKey(
                 self.node_id, number, tenant, now_ms, token_id, label, per_second, by_customer
@@ -508,7 +486,6 @@ class MetaRuntime:
 
     async def put_link(self, link: Link) -> None:
         """Stores a portal link. Raises RequestError, Unavailable."""
-        self.require(features.LINKS)
         change = await self._change(lambda number: directory.PutLink(self.node_id, number, link))
         _raise_if_refused(change.outcome, f"token {link.token_id!r}", "token_id", "token_id", 0)
         if change.outcome == directory.FULL:
@@ -531,7 +508,6 @@ class MetaRuntime:
 
     async def drop_token(self, token_id: str) -> None:
         """Ends a token. Raises NotFound, Unavailable."""
-        self.require(features.TOKENS)
         change = await self._change(
             lambda number: directory.DropToken(self.node_id, number, token_id)
         )
@@ -540,11 +516,11 @@ class MetaRuntime:
     async def raise_level(self, level: int) -> None:
         """Raises the cluster's feature level; the caller has seen that every node can follow.
         Raises Unavailable."""
-        await self._change(lambda number: directory.Raise(self.node_id, number, level))
+        await self._propose(lambda number: directory.Raise(self.node_id, number, level))
 
     async def barrier(self) -> None:
         """Waits until every change that was confirmed before is applied here. For that it commits
-        an entry that changes nothing, and that every version can read. Raises Unavailable.
+        an entry that changes nothing. Raises Unavailable.
 
         Erasures, backups and changes of members call it, so that they do not act on the directory
         of a deposed leader.
@@ -558,26 +534,17 @@ class MetaRuntime:
         written."""
         return max(self.directory.level, self.level_min) >= level
 
-    def check_level(self, item: Destination | Route) -> None:
-        """Raises Unavailable if a node may be too old for a field of a destination or route: it
-        would silently drop that field."""
-        if isinstance(item, Route):
-            self.require(features.LEVEL_MIN if item.is_v1 else features.ROUTES)
-            for number, target in enumerate(item.targets):
-                self.require(level_of_filter(target.filter), f"route.targets[{number}].filter: ")
-            return
-        self.require(level_of(item.policy))
-        if item.http is not None and item.http.concurrency_auto:
-            self.require(features.AUTO_CONCURRENCY)
-        if item.http is not None and not item.http.is_v2:
-            delivery = HttpTarget.FromString(item.http.delivery)
-            for name, level in levels(delivery).items():
-                self.require(level, f"http.{name}: ")
-            for name in OF_BATCH:
-                self.require(
-                    level_in_batch(name, getattr(delivery.batch, name)), f"http.batch.{name}: "
-                )
-            self.require(features.TARGETS)
+    def check_level(self, destination: Destination) -> None:
+        """Raises Unavailable if a node may be too old for a field of a destination: it would
+        silently drop that field."""
+        self.require(level_of(destination.policy))
+        if destination.http is not None:
+            self.check_fields(HttpTarget.FromString(destination.http.delivery))
+
+    def check_fields(self, http: HttpTarget | Endpoint) -> None:
+        """Works as `check_level`, for the `http` of a destination or a tenant."""
+        for name, level in levels(http).items():
+            self.require(level, f"http.{name}: ")
 
     def require(self, level: int, prefix: str = "") -> None:
         """Raises Unavailable if the cluster has not reached a level. Call it right before something
@@ -588,7 +555,13 @@ class MetaRuntime:
                 f"{level}: upgrade every node"
             )
 
-    async def _change(self, make: Callable[[int], Command], timeout: float = 5.0) -> Change:
+    async def _change(self, make: Callable[[int], Command]) -> Change:
+        """Works as `_propose`, once old data has been raised to a level that can be written."""
+        if self.leading:
+            self.require(features.BASELINE)
+        return await self._propose(make)
+
+    async def _propose(self, make: Callable[[int], Command], timeout: float = 5.0) -> Change:
         """Proposes a command, and returns its outcome once it is applied. This node must lead.
 
         `make` builds the command from the number by which `apply` finds this caller. Raises

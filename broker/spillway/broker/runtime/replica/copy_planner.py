@@ -17,12 +17,11 @@ from collections.abc import Callable
 from typing import Final
 
 from msgspec.structs import replace
-from spillway.broker.core import drops, features
+from spillway.broker.core import drops
 from spillway.broker.core.admission import prices
-from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, Notes, Option
-from spillway.broker.core.outbox import PASSED_ORDINAL, OutboxRecord, encode_outbox_record, trace_of
+from spillway.broker.core.entry import CopyPlan, Enqueue, Notes, Option
+from spillway.broker.core.outbox import PASSED_ORDINAL, trace_of
 from spillway.broker.core.queue_names import (
-    OUTBOX,
     QueueName,
     Subject,
     as_unordered,
@@ -256,17 +255,14 @@ class CopyPlanner:
         )
 
     def add_to(
-        self, notes: Notes | None, enqueues: list[Enqueue], batches: list[RecordBatch], version: int
+        self, notes: Notes | None, enqueues: list[Enqueue], batches: list[RecordBatch]
     ) -> Notes | None:
-        """Returns the notes of an entry of this version, with the copy plans of its batches."""
+        """Returns the notes of an entry, with the copy plans of its batches."""
         plan_indexes: dict[CopyPlan, int] = {}
         for i, batch in enumerate(batches):
             if batch.copies is not None and self._colocation.by_destination:
                 self._trace_passed_on(enqueues[i], batch.copies)
             if batch.copy_plans is None:
-                continue
-            if not self._context.feature(features.COLOCATION):
-                _as_outbox_records(enqueues[i], batch.copy_plans)
                 continue
             notes = notes or Notes([], [], [])
             # An entry has each distinct plan once. Records refer to it by its index, and -1 means
@@ -276,12 +272,7 @@ class CopyPlanner:
                 for copy_plan in batch.copy_plans
             ]
         if notes is not None:
-            # Nodes that write an older version of entries do not know `left_out`.
-            notes.copy_plans = (
-                list(plan_indexes)
-                if version >= VERSION_OF_DROPS
-                else [replace(copy_plan, left_out=()) for copy_plan in plan_indexes]
-            )
+            notes.copy_plans = list(plan_indexes)
         return notes
 
     def _trace_passed_on(self, enqueue: Enqueue, copies: list[int]) -> None:
@@ -298,28 +289,3 @@ class CopyPlanner:
                     option.deliver_ms, option.expire_ms, trace_of(enqueue.producer, number), until
                 )
         enqueue.options = options or None
-
-
-def _as_outbox_records(enqueue: Enqueue, copy_plans: list[CopyPlan | None]) -> None:
-    """Puts records into the outbox as older nodes read it. The batch keeps its own lists, as it may
-    have to go to another leader."""
-    names = list(enqueue.queues)
-    bodies = list(enqueue.bodies)
-    options = dict(enqueue.options or {})
-    for i, copy_plan in enumerate(copy_plans):
-        if copy_plan is not None:
-            option = options.get(i, _NO_OPTION)
-            record = OutboxRecord(
-                list(copy_plan.away),
-                list(copy_plan.skipped),
-                tenant_and_key_of(names[i]),
-                bodies[i],
-                option.deliver_ms,
-                option.expire_ms,
-            )
-            names[i], bodies[i] = OUTBOX, encode_outbox_record(record)
-            # The delay and the time to live are in the record now, and `Copier` gives them to the
-            # copies. Only the dedup id applies to the outbox's message.
-            if i in options:
-                options[i] = Option(0, 0, option.digest, option.remember_ms)
-    enqueue.queues, enqueue.bodies, enqueue.options = names, bodies, options or None

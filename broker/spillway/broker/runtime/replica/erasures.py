@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from spillway.broker.core import rows
 from spillway.broker.core.diagnosis.live_samples import LiveSamples
 from spillway.broker.core.diagnosis.sent_names import SentNames
-from spillway.broker.core.entry import VERSION_OF_DROPS, AddAttempts, Enqueue, HeadsEntry, Option
+from spillway.broker.core.entry import AddAttempts, Enqueue, HeadsEntry, Option
 from spillway.broker.core.erasure import DROPPED, Block, Mark, Step, Unblock
 from spillway.broker.core.policy import Policy, owner_of
 from spillway.broker.core.queue_names import (
@@ -140,7 +140,7 @@ class PendingErasures(EntrySource):
             ]
         for enqueue, batch in zip(entry.enqueues, batches, strict=True):
             if dropped := self._dropped(batch):
-                _drop(enqueue, dropped, batch, entry.version)
+                _drop(enqueue, dropped, batch)
         for i, key in enumerate(entry.redrives):
             if (letter := self._state.dead_letter(key)) is not None and self.blocks(letter.queue):
                 # No dead letter has this bare prefix as its key, so the redrive finds nothing.
@@ -274,7 +274,7 @@ def _is_empty(body: bytes) -> bool:
     return not (message.payload or message.id or set(message.headers) - {TRACEPARENT, TRACESTATE})
 
 
-def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch, version: int) -> None:
+def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch) -> None:
     """Replaces records by placeholders without key and body, which still use up their producer's
     numbers."""
     # The batch keeps its own lists, as it may have to go to another leader.
@@ -283,9 +283,8 @@ def _drop(enqueue: Enqueue, positions: list[int], batch: RecordBatch, version: i
     enqueue.options = dict(enqueue.options or {})
     for i in positions:
         is_routed = batch.route_targets is not None and i in batch.route_targets
-        counted_for: Subject = INTERNAL_DESTINATION if is_routed else destination_of(batch.names[i])
-        if version >= VERSION_OF_DROPS:
-            counted_for = join_subject(counted_for, tenant_of(batch.names[i]))
+        destination = INTERNAL_DESTINATION if is_routed else destination_of(batch.names[i])
+        counted_for = join_subject(destination, tenant_of(batch.names[i]))
         # `core.shard.intake` knows a placeholder by this prefix and the empty body. It stores
         # nothing, and counts a drop for `counted_for`.
         enqueue.queues[i] = QueueName(DROPPED + counted_for)

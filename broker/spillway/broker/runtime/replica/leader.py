@@ -110,8 +110,8 @@ class Leader:
         self._rounds = process.rounds
         self._colocation = context.colocation
         self._applied_index = applied_index
-        # Whether the directory here has the last move that the shard knows of; see `follow_moves`.
-        self._knows_placement = False
+        # Whether the directory here is recent enough for this leader; see `follow_directory`.
+        self._may_propose = False
         self._hurried = False
         self._proposed_at = 0.0
         self._acked_samples: deque[tuple[int, dict[DestinationName, int]]] = deque(
@@ -219,24 +219,29 @@ class Leader:
         for subject, (until_ms, step) in self.state.breakers.items():
             self._process.breakers.trip(subject, until_ms, step)
         self.sample(self.led_since_ms)
-        self.follow_moves()
+        self.follow_directory()
         meters = self._context.instruments.meters
         if meters is not None:
             # The shard's counters include earlier terms. This notes their values, so that the
             # metrics count only what happens under this leader.
             meters.took_over(self.number, self.state)
 
-    def follow_moves(self) -> None:
-        """Lets work go on that waited for a destination to move between shards.
+    def follow_directory(self) -> None:
+        """Lets work go on that waited for a destination to move between shards, or for old data to
+        be raised to a feature level that can be written.
 
         A new leader's directory may be older than that of its predecessor. It would then put
         messages into shards that their queues have left. So it proposes and schedules nothing
         until it knows the last move that the shard's log mentions.
         """
         self.inbox.resume()
-        if self._knows_placement or self._colocation.revision < self.state.placed:
+        if (
+            self._may_propose
+            or self._colocation.revision < self.state.placed
+            or not self._context.feature(features.BASELINE)
+        ):
             return
-        self._knows_placement = True
+        self._may_propose = True
         # `Granter` now hands `inherited_queues` to the scheduler. Without that, the backlog of
         # earlier terms would not be delivered.
         self._process.unscheduled.append(self.number)
@@ -445,7 +450,7 @@ class Leader:
         # `closed` has the destinations that are being moved. Their new messages must wait.
         if self._colocation.closed:
             self.inbox.stop(self.copy_planner.waits)
-        if not self.inbox or not self._knows_placement:
+        if not self.inbox or not self._may_propose:
             return False
         if self.records.staged or self.in_flight is not None:
             return False
@@ -456,13 +461,13 @@ class Leader:
     def propose(self) -> bytes | None:
         """Returns the next entry, encoded, or None if it is not time for one."""
         # A second entry in flight would only make both smaller.
-        if self.in_flight is not None or not self._knows_placement:
+        if self.in_flight is not None or not self._may_propose:
             return None
         if not self._should_propose(self.urgency()):
             return None
 
         self._hurried = self._hurried and bool(self.inbox)
-        proposal = Proposal(e.HeadsEntry(self._entry_version(), self._context.now_ms()))
+        proposal = Proposal(e.HeadsEntry(e.VERSION, self._context.now_ms()))
         for source in self._sources:
             source.fill(proposal)
         self.in_flight = proposal
@@ -470,32 +475,16 @@ class Leader:
         self._proposed_at = self._context.clock.monotonic()
         return self._encode(proposal.entry)
 
-    def _entry_version(self) -> int:
-        """Returns the newest version of entries that all nodes can read.
-
-        A node that has lost its disk may lead a shard before it knows the cluster's feature level.
-        The version must not go back then, so the shard's own state is asked, too.
-        `core.entry` says what each version adds. A `HeadsEntry` has the fields of all of them.
-        """
-        if self.state.version >= e.VERSION_OF_BLOCKS or self._context.feature(features.BLOCKS):
-            return e.VERSION_OF_BLOCKS
-        if self.state.version >= e.VERSION_OF_DROPS or self._context.feature(features.DROPS):
-            return e.VERSION_OF_DROPS
-        if self.state.accounts.since or self._context.feature(features.ACCOUNTS):
-            return e.VERSION_OF_ACCOUNTS
-        return e.VERSION_OF_SHARES if self._context.feature(features.COUNTS) else e.VERSION_OF_HEADS
-
     def _finish(self, entry: e.HeadsEntry) -> None:
         """Does the work that needs the complete entry."""
         # Replicas store what the entry has. This is what keeps the new messages of erased and
         # suppressed users out of the log and the queues.
         self.erasures.screen(entry, self.records.in_flight)
         # Labels name users for the delivery log, so they are made after erased users are taken out.
-        if entry.version >= e.VERSION_OF_ACCOUNTS:
-            self._labeller.add_to(entry, self.settlements.callers_in_flight)
+        self._labeller.add_to(entry, self.settlements.callers_in_flight)
 
     def _encode(self, entry: e.HeadsEntry) -> bytes:
-        stored = e.in_oldest_shape(self.settlements.for_log(entry))
+        stored = self.settlements.for_log(entry)
         command = e.encode_entry(stored)
         if len(command) > ENTRY_BYTES_MAX and entry.notes is not None:
             # This happens only with the largest payload, the longest ids and every other limit at
@@ -512,7 +501,7 @@ class Leader:
         assert proposal is not None
         self.in_flight = None
         entry = proposal.entry
-        self.state.apply(index, e.in_oldest_shape(entry), effects)
+        self.state.apply(index, entry, effects)
         # Without this, no settings lease could be given, and sends that need this shard's
         # subscriptions would fail.
         self.proved_at = self._proposed_at

@@ -288,9 +288,6 @@ class PendingMaintenance(EntrySource):
             labels += trim.count * self._logs(destination_of(trim.queue))
             if labels > TRIM_MESSAGES_MAX:  # each takes a label in the entry
                 break
-            # Older nodes know only one reason for filtering.
-            if entry.version < e.VERSION_OF_DROPS and trim.fate in (e.NOT_CHOSEN, e.FILTER_FAILED):
-                trim.fate = e.FILTERED
             entry.trims.append(trim)
         del self._trims[: len(entry.trims)]
         if self._outbox_trim is not None:

@@ -15,7 +15,6 @@ import logging
 from collections import deque
 from collections.abc import Callable
 
-from spillway.broker.core import features
 from spillway.broker.core.entry import Option
 from spillway.broker.core.message import Message, count_before
 from spillway.broker.core.outbox import PASSED_ORDINAL, copier_of, copy_number, decode_outbox_record
@@ -23,7 +22,6 @@ from spillway.broker.core.queue_names import (
     OUTBOX,
     Subject,
     as_unnumbered,
-    destination_of_target,
     is_passed_on,
     place_of_copy,
     subject_at_target,
@@ -289,9 +287,7 @@ class Copier:
                 break
             record = decode_outbox_record(message.body)
             for target in record.overflowed:
-                subject: Subject = destination_of_target(target)
-                if self._context.feature(features.ACCOUNTS):
-                    subject = subject_at_target(target, tenant_in(record.tenant_and_key))
+                subject = subject_at_target(target, tenant_in(record.tenant_and_key))
                 overflows[subject] = overflows.get(subject, 0) + 1
         self._trimming = queue.front[count - 1].sequence
         # The entry also counts the `overflows`, so each is counted once, however often the copying

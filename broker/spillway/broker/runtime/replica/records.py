@@ -6,9 +6,8 @@ is then `in_flight` until that entry is applied.
 
 from __future__ import annotations
 
-from spillway.broker.core import features
 from spillway.broker.core.drops import refused_by_event
-from spillway.broker.core.entry import VERSION_OF_DROPS, CopyPlan, Enqueue, HeadsEntry
+from spillway.broker.core.entry import CopyPlan, Enqueue, HeadsEntry
 from spillway.broker.core.producers import id_of
 from spillway.broker.core.queue_names import (
     OUTBOX,
@@ -102,15 +101,12 @@ class PendingRecords(EntrySource):
             for batch in self.in_flight
         ]
         # Replicas know no routes, and make copies only by the plans that this puts into the entry.
-        entry.notes = self._copy_planner.add_to(
-            entry.notes, entry.enqueues, self.in_flight, entry.version
-        )
-        if entry.version >= VERSION_OF_DROPS:
-            for position, batch in enumerate(self.in_flight):
-                if _is_replay(batch) or _is_test_event(batch) or self._has_no_events(batch):
-                    proposal.notes().replays.append(position)
+        entry.notes = self._copy_planner.add_to(entry.notes, entry.enqueues, self.in_flight)
+        for position, batch in enumerate(self.in_flight):
+            if _is_replay(batch) or _is_test_event(batch) or self._has_no_events(batch):
+                proposal.notes().replays.append(position)
         if entry.notes is not None and entry.notes.copy_plans:
-            entry.notes.route_fields = self._context.feature(features.ROUTE_FIELDS)
+            entry.notes.route_fields = True
         if not self._state.uid_tags.all:
             self._begin_uid_tags(proposal)
 
@@ -132,7 +128,7 @@ class PendingRecords(EntrySource):
         old dispatcher is connected.
         """
         context = self._context
-        if context.feature(features.UID_TAGS) and not self._process.old_dispatchers():
+        if not self._process.old_dispatchers():
             # The cluster's id cannot serve: a new cluster takes messages before it has one.
             place = f"{context.config.cluster} {context.config.node_id}"
             moment = f"{proposal.entry.now_ms} {context.clock.monotonic()}"
@@ -194,7 +190,7 @@ class PendingRecords(EntrySource):
 
     def _follow_copy_plans(self, batch: RecordBatch, copy_plans: list[CopyPlan | None]) -> bool:
         """Announces held and expiring copies to their jobs. Returns whether the outbox got any."""
-        uses_outbox = not self._context.feature(features.COLOCATION)
+        uses_outbox = False
         for i, copy_plan in enumerate(copy_plans):
             if copy_plan is None:
                 continue

@@ -15,7 +15,6 @@ from zlib import crc32
 
 from msgspec.structs import replace
 from spillway.broker.core import entry as e
-from spillway.broker.core import features
 from spillway.broker.core.breaker_states import PASSING
 from spillway.broker.core.diagnosis.last_failures import REASON_CHARACTERS_MAX
 from spillway.broker.core.entry import HeadsEntry, Settle
@@ -207,13 +206,6 @@ class PendingSettlements(EntrySource):
         if the result is certain already."""
         if reason:  # made printable here, so that it can be shown wherever it ends up
             reason = cut(printable(cut(reason, REASON_BYTES_MAX)), REASON_BYTES_MAX)
-        # Some node is too old to apply a skip. An acknowledgement removes the message, too.
-        if outcome == e.SKIP and not self._context.feature(features.SKIPS):
-            outcome, reason = e.ACK, ""
-        if outcome == e.HOLD and not self._context.feature(features.VIOLATIONS):
-            why = f"HOLD needs feature level {features.VIOLATIONS}; upgrade all nodes"
-            _refuse(call, index, ERROR_CODE_INVALID_ARGUMENT, "outcome", why)
-            return
         queue = self._state.leases.get(token)
         if queue is None:
             self._add_unknown(call, index, token, sequence, outcome, delay_ms, reason)

@@ -12,7 +12,6 @@ from collections import deque
 from collections.abc import Callable
 
 import msgspec
-from spillway.broker.core import features
 from spillway.broker.core.diagnosis.counted_reports import CountedReports
 from spillway.broker.core.entry import (
     AddAttempts,
@@ -167,12 +166,11 @@ class SideRows(EntrySource):
         to stop counting old dedup ids. Returns whether that needs an entry."""
         retained = self._state.retained
         knows_policies = now - led_since_ms > UNSURE_MS
-        shared = self._context.feature(features.RETAINED_SHARES)
         self._trims = deque(
             [
                 keep.destination
                 for keep in map(self._keep, retained.destinations())
-                if (keep.age_ms or knows_policies) and retained.needs_trim(keep, now, shared)
+                if (keep.age_ms or knows_policies) and retained.needs_trim(keep, now)
             ]
         )
         self._lapses = min(self._state.accounts.lapse_ms, self._state.log.lapse_ms) <= now

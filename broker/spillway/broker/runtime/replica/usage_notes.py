@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from heapq import merge
 
-from spillway.broker.core import features, rows
-from spillway.broker.core.entry import VERSION_OF_DROPS, HeadsEntry, StorageSample
+from spillway.broker.core import rows
+from spillway.broker.core.entry import HeadsEntry, StorageSample
 from spillway.broker.core.erasure import Remove
 from spillway.broker.core.policy import owner_subject
 from spillway.broker.core.queue_names import (
@@ -52,7 +52,7 @@ class UsageNotes(EntrySource):
         hour = now // HOUR_MS
         if metering.sampled_to:  # also if an earlier leader has begun it
             self._measuring = True
-        elif hour != self._hour and self._context.feature(features.USAGE):
+        elif hour != self._hour:
             self._hour = hour
             self._measuring = hour > metering.sampled_hour and self._state.message_bytes() > 0
         return self._measuring
@@ -64,8 +64,6 @@ class UsageNotes(EntrySource):
         """Does nothing, as the next leader goes on from the shard's state."""
 
     def fill(self, proposal: Proposal) -> None:
-        if proposal.entry.version < VERSION_OF_DROPS:
-            return
         self._note_destinations(proposal)
         # The shard may have given up the measurement meanwhile, because a clock was corrected.
         if self._measuring and not self._state.metering.sampled_to:
@@ -93,19 +91,18 @@ class UsageNotes(EntrySource):
         if with_endpoints:
             proposal.notes().with_endpoints = sorted(with_endpoints)
 
-        if context.feature(features.SYNCS):
-            emptied: set[DestinationName] = {destination_of(subject) for subject in subjects}
-            emptied.update([destination_of(name) for name in _removed_without_lease(entry)])
-            if warehouses := [name for name in emptied if context.is_warehouse(name.decode())]:
-                proposal.notes().warehouses = sorted(warehouses)
-            unbilled = [
-                subject
-                for subject in subjects
-                if context.has_only_notifications(subject)
-                or context.is_overflow(destination_of(subject).decode())
-            ]
-            if unbilled:
-                proposal.notes().unbilled = sorted(unbilled)
+        emptied: set[DestinationName] = {destination_of(subject) for subject in subjects}
+        emptied.update([destination_of(name) for name in _removed_without_lease(entry)])
+        if warehouses := [name for name in emptied if context.is_warehouse(name.decode())]:
+            proposal.notes().warehouses = sorted(warehouses)
+        unbilled = [
+            subject
+            for subject in subjects
+            if context.has_only_notifications(subject)
+            or context.is_overflow(destination_of(subject).decode())
+        ]
+        if unbilled:
+            proposal.notes().unbilled = sorted(unbilled)
 
     def _next_sample(self) -> StorageSample:
         """Measures the next tenants. They are found by their rows, so one that has had nothing

@@ -16,7 +16,6 @@ from heapq import nlargest
 from typing import Any
 
 import grpc
-from spillway.broker.core import features
 from spillway.broker.core.entry import ACK, AddAttempts, AddViolations
 from spillway.broker.core.queue_names import (
     DestinationName,
@@ -105,22 +104,20 @@ class AttemptHandlers:
         Raises RequestError."""
         check_size("tenants", len(request.tenants), TENANTS_PER_REQUEST_MAX, "entries")
         meta, shards = self._meta_leader.meta, self._shards
-        keeps_types = meta.feature(features.VIOLATION_TYPES)
         operations = [
-            (report, _operation_for(i, report), _violations_of(i, report, keeps_types=keeps_types))
+            (report, _operation_for(i, report), _violations_of(i, report))
             for i, report in enumerate(request.tenants)
             if meta.get(report.destination) is not None
         ]
 
         others, without_room, erased = [], [], []
-        # Below this feature level an entry cannot carry attempts, so they are dropped.
-        for report, operation, violations in operations if meta.feature(features.NOTES) else ():
+        for report, operation, violations in operations:
             number = shard_of_tenant(operation.subject, shards.count)
             if (shard := shards.shards.leading(number)) is not None:
                 # A tenant's last attempt also shows whether its credentials have ended.
                 if report.attempts:
                     shard.side_rows.add_attempts(operation)
-                if violations.counts and meta.feature(features.VIOLATIONS):
+                if violations.counts:
                     found_ms = self._now_ms() - report.violations_age_ms
                     if shard.erasures.was_just_erased(violations.subject, found_ms):
                         erased.append(report)
@@ -195,8 +192,6 @@ class AttemptHandlers:
     async def _of_all_tenants(self, request: pb.ListAttemptsRequest) -> pb.ListAttemptsResponse:
         if request.tenant:
             raise RequestError("tenant", "must be empty with all_tenants")
-        # An older leader would ignore `all_tenants`, and respond for the tenant without a name.
-        self._meta_leader.meta.require(features.OVERVIEWS)
         parts, missing = await self._shards.ask_all(
             self.ListAttemptsHere, request, RequiredShards.PART
         )
@@ -277,7 +272,7 @@ def _operation_for(i: int, report: pb.TenantAttempts) -> AddAttempts:
     return operation
 
 
-def _violations_of(i: int, report: pb.TenantAttempts, *, keeps_types: bool) -> AddViolations:
+def _violations_of(i: int, report: pb.TenantAttempts) -> AddViolations:
     """Returns the violations of the `i`-th tenant of a request. Raises RequestError."""
     path = f"tenants[{i}].violations"
     check_size(path, len(report.violations), VIOLATION_KINDS_MAX, "entries")
@@ -295,7 +290,7 @@ def _violations_of(i: int, report: pb.TenantAttempts, *, keeps_types: bool) -> A
             cut(printable(counted.rule[:RULE_BYTES_MAX]), RULE_BYTES_MAX),
             counted.action,
         )
-        if keeps_types and not is_overflow:
+        if not is_overflow:
             kind = kind.with_types(either(counted.expected_type), either(counted.actual_type))
         if counted.count:
             operation.counts.append((kind, counted.count))

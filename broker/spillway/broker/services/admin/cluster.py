@@ -13,12 +13,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.core.access import READ
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.jobs.backup import Backups
 from spillway.broker.runtime.membership.demotions import Demotions
-from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.joining import JoinCoordinator
 from spillway.broker.runtime.membership.placement import Placement
 from spillway.broker.runtime.peers.all_leaders import insist
@@ -157,7 +155,6 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         view: TopologyView,
         placement: Placement,
         joining: JoinCoordinator,
-        levels: Levels,
         status: NodeStatus,
         leaders: Leaders,
         links: Links,
@@ -168,7 +165,6 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         self._view = view
         self._placement = placement
         self._joining = joining
-        self._levels = levels
         self._status = status
         self._leaders = leaders
         self._links = links
@@ -246,9 +242,6 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
     ) -> Response:
         """Has the meta group's leader set whether a node stays, drains or is gone."""
         check_name("node_id", request.node_id)
-        # This checks the feature level, not the members. Its error names the nodes that must be
-        # upgraded first.
-        self._levels.require_members()
         change = partial(self._joining.leave, request.node_id, leaving)
         return await self._change_node(request, response, context, change)
 
@@ -268,7 +261,6 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         self, request: Any, response: Response, context: Any, *, demoted: bool
     ) -> Response:
         check_name("node_id", request.node_id)
-        self._levels.require(features.DEMOTIONS, "nodes can be demoted")
         change = partial(self._demotions.order, request.node_id, demoted)
         return await self._change_node(request, response, context, change)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.destinations.authorization_codes import (
@@ -40,8 +39,6 @@ class CodeExchanges:
         # A client that could submit a code (`offered`) would bypass the checks of FinishLogin.
         if request.HasField("offered") and not self._leader.peer:
             raise RequestError("offered", "is used between nodes only; leave it out")
-        if not self._leader.meta.feature(features.CODE_EXCHANGES):
-            return ExchangeLoginCodesResponse()
         response = await self._at_leader(request)
         # The leader does not know the caller, and lists every destination that has codes waiting.
         response.destinations[:] = [name for name in response.destinations if visible(name, ADMIN)]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any
 
-from spillway.broker.core import drops, features
+from spillway.broker.core import drops
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.queue_names import (
     Subject,
@@ -122,7 +122,6 @@ class DeliveryCounts:
         # This refuses a wrong span of time before the call waits for any leader.
         self._hours(request)
         await self._meta_leader.check_subject(*subject_of_request(request))
-        self._meta_leader.meta.require(features.COUNTS)
         parts, _ = await self._shards.ask_all(
             self.ListDeliveryCountsHere, request, RequiredShards.ALL, LEADER_SECONDS
         )

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.entry import SwapCredentialState
 from spillway.broker.core.queue_names import encode_subject
 from spillway.broker.errors import NotFound, RequestError
@@ -47,10 +46,6 @@ class CredentialStateHandler:
                 f"has {len(request.expected_sha256)} bytes; it must have {_SHA256_BYTES}",
             )
         await self._meta_leader.known("destination", request.destination)
-        # Older replicas do not know the operation. On `unsupported`, a dispatcher refuses
-        # credentials that have a refresh token or a code, and fetches other tokens by itself.
-        if not self._meta_leader.meta.feature(features.CREDENTIAL_STATES):
-            return SwapLoginStateResponse(unsupported=True)
 
         tenant = request.tenant if request.HasField("tenant") else None
         subject = encode_subject(request.destination, tenant)

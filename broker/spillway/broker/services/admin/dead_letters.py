@@ -256,9 +256,6 @@ class DeadLetterHandlers:
         """Raises unless the names are valid, the destination exists, and all nodes understand the
         request. The caller's permissions were checked before the handler ran."""
         await self._meta_leader.check_subject(*subject_of_request(request))
-        # An older leader would ignore this field, and take all dead letters.
-        if request.HasField("only"):
-            self._meta_leader.meta.require(features.SINGLE_LETTERS)
         self._check_reason(request)
 
     def _check_reason(self, request: Any) -> None:

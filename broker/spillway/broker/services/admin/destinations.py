@@ -14,7 +14,6 @@ from functools import cache
 from typing import Any
 
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.core.access import READ
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import BrokerError, EtagMismatch, RequestError, Unavailable
@@ -180,7 +179,7 @@ class DestinationHandlers:
     def _parse(self, given: pb.Destination) -> d.Destination:
         """Returns the destination that a request asks for. Raises RequestError, or Unavailable
         during an upgrade."""
-        filled = with_defaults(given, self._meta.get(given.name), self._meta.feature)
+        filled = with_defaults(given, self._meta.get(given.name))
         wanted = parse_destination(filled, self._payload_bytes_max)
         # `MetaRuntime.put` checks this, too. But the request may go to an older leader, which would
         # silently drop the fields that it does not know.
@@ -292,9 +291,7 @@ class DestinationHandlers:
             return leader_response
         # Without `may_drop`, a deletion that `drop` refuses, for its etag or because a route leads
         # here, would already have removed the history and subscriptions.
-        if self._meta.feature(features.ERASURE) and self._meta.directory.may_drop(
-            request.name, etag
-        ):
+        if self._meta.directory.may_drop(request.name, etag):
             # The shards remove the destination's history and subscriptions first. In the other
             # order, a crash in between would leave the history to a later destination of this name.
             await self._steps.everywhere(STEP_FORGET, request.name, [], FORGET_SECONDS)

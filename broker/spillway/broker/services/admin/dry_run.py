@@ -145,7 +145,7 @@ class DryRun:
         self, copy: d.Directory, given: pb.Destination, remove: Sequence[str]
     ) -> pb.DefinitionVerdict:
         before = copy.destinations.get(given.name)
-        filled = with_defaults(given, before, self._meta_leader.meta.feature)
+        filled = with_defaults(given, before)
         wanted = parse_destination(filled, self._payload_bytes_max)
         # The copy of the directory makes none of the following checks. They repeat those of
         # `destinations`, or the dry run would accept what the real call refuses.
@@ -181,9 +181,8 @@ class DryRun:
 
     def _try_route(self, copy: d.Directory, given: pb.Route) -> None:
         wanted = parse_route(given)
-        # The copy of the directory makes neither check. They repeat those of `routes`, or the dry
-        # run would accept what the real call refuses.
-        self._meta_leader.meta.check_level(wanted)
+        # The copy of the directory does not make this check. It repeats that of `routes`, or the
+        # dry run would accept what the real call refuses.
         check_copies(copy, wanted)
         # This raises if the directory has refused the command.
         stored_route(

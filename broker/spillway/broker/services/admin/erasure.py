@@ -315,7 +315,6 @@ class ErasureHandlers:
                 )
             # This refuses the empty key, which is `erasure.WHOLE` and would erase the whole tenant.
             check_name(f"keys[{i}]", key)
-        self._meta.require(features.ERASURE)
         return [key.encode() for key in request.keys] or [erasure.WHOLE]
 
     async def revoke_access(self, tenant: str) -> None:

@@ -29,7 +29,6 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 from urllib.parse import urlencode, urlsplit
 
-from spillway.broker.core import features
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.services.admin.code_exchanges import CodeExchanges
 from spillway.broker.services.admin.mix_up import check_issuer, redirect_uri_of
@@ -125,11 +124,6 @@ class OAuthFlow:
                 )
         oauth = await self._checked_client(request)
         new_credentials = await self._checked_grant(request, oauth, int(ticket[1]) * 1000)
-        # Below this feature level, the code is just stored, and a dispatcher redeems it with the
-        # tenant's next request.
-        if not self._leader.meta.feature(features.CODE_EXCHANGES):
-            await self._store(request, new_credentials, context)
-            return FinishLoginResponse()
 
         # A code can be redeemed only once, so first make sure that the result may be stored.
         await self._store(request, new_credentials, context, validate_only=True)
@@ -194,7 +188,6 @@ class OAuthFlow:
                 "a fragment",
             )
         http = (await self._leader.known("destination", request.destination)).http
-        self._leader.meta.require(features.CODE_GRANTS)
         oauth = pb.HttpTarget.FromString(b"" if http is None else http.delivery).oauth2
         if not oauth.authorization_url:
             raise RequestError(

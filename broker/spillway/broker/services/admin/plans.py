@@ -11,9 +11,8 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-import grpc
 import msgspec
-from spillway.broker.core import features, rows
+from spillway.broker.core import rows
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.queue_names import PLANS, Subject, plan_subject, tenant_of
 from spillway.broker.errors import EtagMismatch, RequestError
@@ -34,7 +33,7 @@ from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.status import tolerating
 from spillway.contract.hashing import shard_of_tenant
-from spillway.contract.plans.plan import ALLOW, REPORT, Plan, fits_level_7, parse_plan
+from spillway.contract.plans.plan import ALLOW, REPORT, Plan, parse_plan
 from spillway.v1 import plans_pb2 as pb
 
 NO_PLAN = "none"  # the etag of a tenant without a plan
@@ -42,7 +41,6 @@ DIGEST_CHARACTERS = 32  # of a SHA-256; each lease carries them
 # A page of ListPlans ends once it has read this much, because documents lie in the same rows.
 PAGE_READ_BYTES_MAX = 16 << 20
 COPIES_AT_ONCE = 8  # each holds the document in a request or an entry
-_NEEDS_LEVEL_8 = "a plan with a common schema, versions or named pages, or a very large one: "
 
 
 class PlanHandlers:
@@ -67,14 +65,11 @@ class PlanHandlers:
     async def SetPlan(self, request: pb.SetPlanRequest, context: Any) -> pb.SetPlanResponse:
         """See admin_service.proto."""
         subject, number = self._home(request.tenant)
-        self._meta_leader.meta.require(features.PLANS, "tracking plans: ")
         warnings: list[str] = []
         if not self._shards.peer:
             review = await self._checks.check(request.document.encode())
             request.document, warnings = review.document.decode(), review.warnings
         plan, document = await self._parsed(request.document.lstrip("\ufeff").encode())
-        if not fits_level_7(plan, document):
-            self._meta_leader.meta.require(features.LARGER_PLANS, _NEEDS_LEVEL_8)
         if not request.validate_only:
             await self._store.enable_plans()
         response = await self._shards.forward(number, request, pb.SetPlanResponse, CHANGE_SECONDS)
@@ -149,7 +144,6 @@ class PlanHandlers:
     ) -> pb.DeletePlanResponse:
         """See admin_service.proto."""
         subject, number = self._home(request.tenant)
-        self._meta_leader.meta.require(features.PLANS, "tracking plans: ")
         response = await self._shards.forward(number, request, pb.DeletePlanResponse)
         if response is None:
             shard = await self._proven(number)
@@ -167,14 +161,7 @@ class PlanHandlers:
             raise denied(current(), "read or admin", ANY, request.tenant)
 
         subject, number = self._home(request.tenant)
-        # This node's directory may be behind a lease, so its feature level does not prove that
-        # there is no plan. A leader that does not know the call does, as it holds that level down.
-        try:
-            response = await self._shards.forward(number, request, pb.GetPlanResponse)
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                raise
-            return pb.GetPlanResponse()
+        response = await self._shards.forward(number, request, pb.GetPlanResponse)
         if response is not None:
             return response
 
@@ -187,9 +174,6 @@ class PlanHandlers:
 
     async def ListPlans(self, request: pb.ListPlansRequest, context: Any) -> pb.ListPlansResponse:
         """See admin_service.proto."""
-        # There are no plans below this level, and older leaders do not know the call.
-        if not self._context.feature(features.PLANS):
-            return pb.ListPlansResponse()
         return await self._shards.list_in_turn(self.ListPlansHere, request, "plans")
 
     async def ListPlansHere(

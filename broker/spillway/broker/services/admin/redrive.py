@@ -13,7 +13,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
-from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.queue_names import (
     DestinationName,
@@ -67,7 +66,7 @@ class Redrive:
         self._context = context
         self._storage_quotas = storage_quotas
         self._destination = destination
-        self._marked = over_http and context.feature(features.REDRIVE_MARKS)
+        self._marked = over_http
         self._slice_size = max(1, min(SLICE_MAX, int(rate * SLICE_SECONDS)))
         self._time = asyncio.get_running_loop().time
         self._pace = TokenBucket(rate, rate * SLICE_SECONDS, self._time())

@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from copy import deepcopy
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import Option
 from spillway.broker.core.policy import owner_of, suffixes_of
@@ -214,9 +213,6 @@ class ReplayHandler:
             raise RequestError("end_time", "must be after the start")
         policy = self._context.policy(encode_destination(request.destination))
         if request.to_endpoint:
-            # An older leader would ignore the field, and send the copies to the tenant's first
-            # endpoint.
-            self._meta_leader.meta.require(features.ENDPOINT_REPLAYS, "to_endpoint: ")
             if not request.HasField("tenant") or owner_of(policy, request.tenant) != request.tenant:
                 raise RequestError(
                     "to_endpoint", "needs the tenant that owns the endpoint, without '#'"

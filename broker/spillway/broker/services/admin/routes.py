@@ -17,7 +17,6 @@ from typing import Any, cast
 
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, READ
 from spillway.broker.core.queue_names import encode_destination
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
@@ -76,9 +75,6 @@ class RouteHandlers:
     ) -> pb.CreateRouteResponse:
         """Stores a route for a source that has none yet. See admin_service.proto."""
         wanted = parse_route(request.route)
-        # `put_route` checks this, too. But the request may go to an older leader, which would
-        # silently drop the fields that it does not know.
-        self._meta.check_level(wanted)
         return pb.CreateRouteResponse(
             route=await self._put(
                 request, context, wanted, pb.Route(), create=True, replace=False, etag=0
@@ -90,8 +86,6 @@ class RouteHandlers:
     ) -> pb.UpdateRouteResponse:
         """Replaces a route, or creates it with `allow_missing`. See admin_service.proto."""
         wanted = parse_route(request.route)
-        # An older leader would silently drop the fields that it does not know.
-        self._meta.check_level(wanted)
         # A malformed etag is refused before any other node is asked.
         parse_etag("route.etag", request.route.etag)
         # `auth.rules` sees only the targets in the request, and not those that it removes. The etag
@@ -213,7 +207,7 @@ class RouteHandlers:
     ) -> pb.DeleteRouteResponse:
         """Deletes a route, unless tenants have subscriptions on it. See admin_service.proto."""
         await self._check_deletion(request)
-        if self._meta.feature(features.ROUTES) and await self._has_tenants(request.source):
+        if await self._has_tenants(request.source):
             raise RequestError(
                 "source",
                 f"{request.source!r} has tenants with subscriptions; delete them first "
@@ -253,7 +247,6 @@ class RouteHandlers:
         """Moves the queues of a route's destinations into the route's shards, or back. See
         admin_service.proto."""
         check_destination("source", request.source)
-        self._meta.require(features.COLOCATION)
         leader_response = await self._meta_leader.forward(
             request, pb.ColocateRouteResponse, 2 * CALL_SECONDS
         )

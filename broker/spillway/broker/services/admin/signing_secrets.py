@@ -12,7 +12,6 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec.structs import replace
-from spillway.broker.core import features
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.queue_names import encode_subject
 from spillway.broker.core.rows import decode_settings
@@ -79,9 +78,6 @@ class SigningSecrets:
             # tenant's rotation does.
             await self._meta_leader.catch_up(context.invocation_metadata() or ())
         destination = await self._meta_leader.known("destination", request.destination)
-        # This is the feature level that brought the ends of secrets. It is needed even if nothing
-        # is sealed.
-        self._meta_leader.meta.require(features.SEALED)
         if request.HasField("tenant"):
             return await self._of_tenant(request, destination, overlap)
         return await self._of_destination(request, overlap, context)

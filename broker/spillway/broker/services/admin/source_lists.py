@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
-from spillway.broker.core import features
 from spillway.broker.core.queue_names import sources_subject
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.source_list import (
@@ -43,9 +42,6 @@ class SourceLists:
 
     async def of(self, customer: str) -> SourceList:
         """Returns a customer's sources. Raises Unavailable."""
-        # No customer has sources below this level, and older leaders do not know the call.
-        if not self._meta.feature(features.SOURCES):
-            return {}
         home, request = self._home(customer), pb.ListSourcesRequest(customer=customer)
         response = await self._shards.forward(home, request, pb.ListSourcesResponse)
         if response is not None:
@@ -64,7 +60,6 @@ class SourceLists:
     ) -> pb.AddSourcesResponse:
         """Adds all the sources or none. `link_limit` is None unless the customer adds them itself.
         Raises RequestError, Unavailable."""
-        self._meta.require(features.SOURCES, "sources: ")
         response = await self._shards.forward(
             self._home(request.customer),
             request,

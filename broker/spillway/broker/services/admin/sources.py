@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ANY, MANAGE, READ, LinkV3
 from spillway.broker.core.source_list import count_added_by_customer
 from spillway.broker.errors import NotFound, PermissionDenied, RequestError
@@ -64,7 +63,6 @@ class SourceHandlers:
             raise RequestError("names", "may have only one entry for a portal link")
         if link is not None and request.inherit:
             raise PermissionDenied("inherit: only an operator can set this; leave it out")
-        self._meta.require(features.SOURCES, "sources: ")
 
         sources = await self._lists.of(customer)
         heirs = new_among({} if request.inherit else sources, request.names)

@@ -24,7 +24,6 @@ from spillway.broker.core.queue_names import (
     prefix_of,
 )
 from spillway.broker.errors import PermissionDenied, RequestError, Unavailable
-from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.breakers import Breakers
 from spillway.broker.runtime.replica.leader import Leader
@@ -61,8 +60,6 @@ LEASED_POLL_SECONDS = 0.1
 # These two begin the reason of a dead letter.
 NO_REASON = "given up by an operator"
 BY_CUSTOMER = "skipped by the customer"
-# This goes into the error for a feature level that is too low.
-MAY_RETRY = "operators can retry stuck queues"
 # A page token has since when the last queue is stuck, and the sequence of its head. The queue's
 # name follows.
 LAYOUT = ">QQ"
@@ -77,13 +74,11 @@ class StuckQueueHandlers:
         meta_leader: MetaLeader,
         shards: ShardLeaders,
         breakers: Breakers,
-        levels: Levels,
         now_ms: Callable[[], int],
     ) -> None:
         self._meta_leader = meta_leader
         self._shards = shards
         self._breakers = breakers
-        self._levels = levels
         self._now_ms = now_ms
 
     async def ListStuckQueues(
@@ -127,7 +122,6 @@ class StuckQueueHandlers:
     ) -> pb.RetryStuckQueuesResponse:
         """See admin_service.proto."""
         await self._meta_leader.check_subject(*subject_of_request(request))
-        self._levels.require(features.HEADS, MAY_RETRY)
         parts, _ = await self._shards.ask_all(
             self.RetryStuckQueuesHere, request, RequiredShards.INSIST, LONG_CALL_SECONDS
         )
@@ -142,8 +136,6 @@ class StuckQueueHandlers:
         self, request: pb.RetryStuckQueuesRequest, local: LocalShards
     ) -> pb.RetryStuckQueuesResponse:
         """Retries in the shards of this node, and resets its breakers."""
-        # Replicas below this feature level cannot read an entry with actions on heads.
-        self._levels.require(features.HEADS, MAY_RETRY)
         queues = 0
         for leader in local.whole():
             async for page in self._stuck_pages(leader, request, attempts_min=1, stuck_ms=0):
@@ -246,16 +238,10 @@ class StuckQueueHandlers:
             if request.HasField("stuck_min")
             else 0
         )
-        # Replicas below this feature level cannot read an entry with actions on heads.
-        self._levels.require(features.HEADS, "operators can dead-letter stuck messages")
         if request.held_only:
             self._meta_leader.meta.require(features.SELECTORS, "held_only: ")
-        if request.HasField("sequence"):
-            if not request.HasField("key"):
-                raise RequestError("sequence", "needs a tenant and a key")
-            # Older leaders would ignore the sequence, and dead-letter whichever message is the
-            # head.
-            self._meta_leader.meta.require(features.NAMES, "sequence: ")
+        if request.HasField("sequence") and not request.HasField("key"):
+            raise RequestError("sequence", "needs a tenant and a key")
         return stuck_ms
 
     async def _give_up(self, leader: Leader, page: list[Queue], reason: str) -> int:

@@ -34,8 +34,6 @@ from spillway.broker.services.auth.tenant_scopes import check_subscriptions
 from spillway.broker.services.rpc.fields import entry
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders, copy_with
-from spillway.contract.filters import WHOLE_LEVEL, level_of_filter
-from spillway.contract.http.fields import levels
 from spillway.v1 import admin_service_pb2 as pb
 
 # This bounds the work of one call, as each subscription may need a row in its target read or
@@ -266,12 +264,6 @@ class SubscriptionChanges:
                     # The conditions hold whatever the mask says.
                     conditions = item.given.subscriptions.get(target, pb.Subscription())
                     field = entry(f"{item.field}.subscriptions", target)
-                    # WHOLE_LEVEL is the feature level from which filters may use the whole
-                    # language.
-                    if not self._meta_leader.meta.feature(WHOLE_LEVEL):
-                        self._meta_leader.meta.require(
-                            level_of_filter(subscription.filter), f"{field}.filter: "
-                        )
                     try:
                         destination, name = offered_targets.find(field, item.given.name, target)
                     except RequestError as error:
@@ -301,9 +293,7 @@ class SubscriptionChanges:
                         or conditions.etag
                         or conditions.must_not_exist
                     ):
-                        self._meta_leader.meta.require(
-                            max(levels(subscription.http).values(), default=features.PATCHES)
-                        )
+                        self._meta_leader.meta.check_fields(subscription.http)
                         endpoint = pb.Tenant(
                             name=name, http=subscription.http, etag=conditions.etag
                         )

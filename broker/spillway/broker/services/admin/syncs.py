@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from spillway.broker.core import drops, features
+from spillway.broker.core import drops
 from spillway.broker.core.entry import PutSync
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.queue_names import destination_of, encode_subject, tenant_of
@@ -52,8 +52,6 @@ class SyncHandlers:
         )
         if not warehouse_of(await self._meta_leader.known("destination", request.destination)):
             raise RequestError("destination", "is no warehouse, so it has no syncs")
-        if not self._meta.feature(features.SYNCS):
-            return pb.RecordSyncResponse()
 
         number = shard_of_tenant(sync.subject, self._shards.count)
         response = await self._shards.forward(number, request, pb.RecordSyncResponse)
@@ -80,8 +78,6 @@ class SyncHandlers:
 
     async def last_syncs(self, tenant: str) -> list[pb.LastSync]:
         """Returns the last syncs of a tenant and its additional endpoints. Raises Unavailable."""
-        if not self._meta.feature(features.SYNCS):
-            return []
         parts, _ = await self._shards.ask_all(
             self.ListLastSyncsHere, pb.ListLastSyncsRequest(tenant=tenant), RequiredShards.ALL
         )

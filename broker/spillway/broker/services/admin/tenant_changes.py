@@ -42,7 +42,6 @@ from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.http.customers import ECHO
-from spillway.contract.http.fields import levels
 from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -86,8 +85,7 @@ class TenantChanges:
         # read.
         for tenant in patch.tenants:
             tenant.etag = ""
-        # NOTES is the feature level that brought tenant settings. PATCHES is the next one.
-        return pb.UpdateTenantsResponse(changes=await self._patch(patch, features.NOTES))
+        return pb.UpdateTenantsResponse(changes=await self._patch(patch))
 
     async def PatchTenants(
         self, request: pb.PatchTenantsRequest, context: Any
@@ -95,7 +93,7 @@ class TenantChanges:
         """See admin_service.proto."""
         if request.places:
             raise RequestError("places", "is used between nodes only; leave it out")
-        return pb.PatchTenantsResponse(changes=await self._patch(request, features.PATCHES))
+        return pb.PatchTenantsResponse(changes=await self._patch(request))
 
     async def PatchTenantsHere(
         self, request: pb.PatchTenantsRequest, local: LocalShards
@@ -108,7 +106,6 @@ class TenantChanges:
         # The client may just have changed a destination. Its tenants must not be checked against
         # the version before that.
         await self._meta_leader.catch_up(local.metadata.items())
-        self._meta_leader.meta.require(features.PATCHES)
 
         items = []
         for place, tenant in zip(request.places, request.tenants, strict=True):
@@ -137,9 +134,8 @@ class TenantChanges:
 
     # At the client's node
 
-    async def _patch(self, request: pb.PatchTenantsRequest, level: int) -> list[pb.TenantChange]:
-        """Makes the changes of a client's request. `level` is the lowest feature level that its
-        call needs."""
+    async def _patch(self, request: pb.PatchTenantsRequest) -> list[pb.TenantChange]:
+        """Makes the changes of a client's request."""
         tenants = list(request.tenants)
         paths = parse_mask(request.update_mask)
         check_size("remove", len(request.remove), PATHS_MAX, "entries")
@@ -154,22 +150,8 @@ class TenantChanges:
         place = await self._meta_leader.destination_or_route("destination", request.destination)
         # During an upgrade, a tenant's shard may have an older leader, which would ignore the
         # fields that it does not know. So this node checks their feature levels.
-        self._meta_leader.meta.require(
-            max(
-                [
-                    features.PATCHES if isinstance(place, Route) else level,
-                    *(needed for tenant in tenants for needed in levels(tenant.http).values()),
-                ]
-            )
-        )
-        if any(
-            tenant.events
-            or any(subscription.events for subscription in tenant.subscriptions.values())
-            for tenant in tenants
-        ):
-            self._meta_leader.meta.require(features.NAMES, "events: ")
-        if any(tenant.consent_categories for tenant in tenants):
-            self._meta_leader.meta.require(features.TENANT_CONSENT, "consent_categories: ")
+        for tenant in tenants:
+            self._meta_leader.meta.check_fields(tenant.http)
         if any(
             tenant.must_not_exist
             or any(subscription.must_not_exist for subscription in tenant.subscriptions.values())
@@ -201,7 +183,7 @@ class TenantChanges:
         else:
             changes = await self._in_destination(items, request, paths)
 
-        if not self._shards.peer and self._meta_leader.meta.feature(features.NAMES):
+        if not self._shards.peer:
             # This warns in `changes` of settings that do not fit the tenant's recent events, such
             # as a misspelt name. It refuses nothing.
             await self._warnings.add_to(items, changes, paths)

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of, suffixes_of
 from spillway.broker.core.queue_names import encode_subject
@@ -71,8 +70,6 @@ class TenantDeletion:
         """See admin_service.proto."""
         check_names(request.tenants, "")
         place = await self._meta_leader.destination_or_route("destination", request.destination)
-        if request.validate_only or request.purge:
-            self._meta_leader.meta.require(features.DELETION_WARNINGS)
         if isinstance(place, Route):
             # A deletion removes all subscriptions, so the caller needs the right to change them
             # all.

@@ -23,7 +23,6 @@ from spillway.broker.core.tenant_settings import UNSET, TenantSettings
 from spillway.broker.errors import RequestError, Unavailable
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.process.context import Context
-from spillway.broker.services.admin.convert.tenant import has_patterns
 from spillway.broker.services.rpc.fields import check_name, check_some
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import CALL_SECONDS, ShardLeaders
@@ -203,12 +202,6 @@ class TenantStore:
         new = change(old)
         if new is None:
             return b""
-        # Only here is it known which of the chosen event names with a * are new, and so are
-        # patterns.
-        if not self._context.feature(features.PATTERNS) and has_patterns(new):
-            self._meta_leader.meta.require(
-                features.PATTERNS, "events: an entry with * is a pattern; "
-            )
         if not self._context.feature(features.CUSTOMER_CHOICES):
             new = replace(new, customer_choices=(), deleted="")
         # A request cannot set when and why a tenant was disabled. Both are carried over until it is
@@ -223,9 +216,6 @@ class TenantStore:
         # The step is at least 1 and less than ETAGS, so the new etag always differs from the old
         # one.
         etag = 1 + ((old.etag if old else 0) + int(self._context.random() * (ETAGS - 1))) % ETAGS
-        if not self._context.feature(features.PATCHES):
-            # Older nodes could not read a row that has an etag.
-            etag = 0
         return encode_settings(replace(new, etag=etag))
 
 

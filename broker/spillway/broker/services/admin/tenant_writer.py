@@ -12,7 +12,6 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
-from spillway.broker.core import features
 from spillway.broker.core.directory import Destination, Route
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.rows import decode_settings, has_settings
@@ -126,11 +125,10 @@ class TenantWriter:
         changes: dict[int, pb.TenantChange] = {}
         # A new receiver gets a signing secret. It is drawn beforehand, because a change may be
         # computed twice, and the response must show the secret that was stored.
-        if self._meta_leader.meta.feature(features.FIRST_SECRETS):
-            items = [
-                item._replace(spare_secret=new_signing_secret()) if item.given.http.url else item
-                for item in items
-            ]
+        items = [
+            item._replace(spare_secret=new_signing_secret()) if item.given.http.url else item
+            for item in items
+        ]
         if not self._shards.peer:
             items = [await self._with_owner_key(item) for item in items]
             new_ids: _NewIds = defaultdict(partial(new_external_id, dry_run=validate_only))
@@ -144,7 +142,7 @@ class TenantWriter:
                 changes[i].signing_secrets[items[i].place_name] = items[i].spare_secret
             # After a dry run, the etag is that of what is still stored.
             row = rows.old if validate_only else rows.new
-            if self._meta_leader.meta.feature(features.PATCHES) and has_settings(row):
+            if has_settings(row):
                 changes[i].etag = etag_of(decode_settings(row))
 
         async def here(shard: int, positions: list[int]) -> None:
@@ -176,50 +174,38 @@ class TenantWriter:
 
         async def there(leader: str, positions: list[int]) -> None:
             tenants = [items[i].given for i in positions]
-            if self._meta_leader.meta.feature(features.PATCHES):
-                places = [
-                    pb.TenantPlace(
-                        destination=item.place_name,
-                        field=item.field,
-                        checked_at=item.checked_at,
-                        refused=item.refused,
-                        backlog_end_ms=item.backlog_end_ms,
-                        owner_hash_key=item.owner_hash_key,
-                        external_id=item.external_id,
-                        step=item.step,
-                    )
-                    for item in (items[i] for i in positions)
-                ]
+            places = [
+                pb.TenantPlace(
+                    destination=item.place_name,
+                    field=item.field,
+                    checked_at=item.checked_at,
+                    refused=item.refused,
+                    backlog_end_ms=item.backlog_end_ms,
+                    owner_hash_key=item.owner_hash_key,
+                    external_id=item.external_id,
+                    step=item.step,
+                )
+                for item in (items[i] for i in positions)
+            ]
 
-                response = await self._shards.at(
-                    leader,
-                    "PatchTenants",
-                    pb.PatchTenantsRequest(
-                        tenants=tenants,
-                        places=places,
-                        update_mask=request.update_mask,
-                        validate_only=validate_only,
-                        as_customer=request.as_customer,
-                        existing_only=request.existing_only,
-                        keep_shared_url=request.keep_shared_url,
-                        move_credentials=request.move_credentials,
-                        remove=request.remove,
-                        from_file=request.from_file,
-                    ),
-                    timeout=CHANGE_SECONDS,
-                    metadata=self._meta_leader.applied_metadata(),
-                )
-            else:
-                response = await self._shards.at(
-                    leader,
-                    "UpdateTenants",
-                    pb.UpdateTenantsRequest(
-                        destination=request.destination,
-                        tenants=tenants,
-                        validate_only=validate_only,
-                    ),
-                    timeout=CHANGE_SECONDS,
-                )
+            response = await self._shards.at(
+                leader,
+                "PatchTenants",
+                pb.PatchTenantsRequest(
+                    tenants=tenants,
+                    places=places,
+                    update_mask=request.update_mask,
+                    validate_only=validate_only,
+                    as_customer=request.as_customer,
+                    existing_only=request.existing_only,
+                    keep_shared_url=request.keep_shared_url,
+                    move_credentials=request.move_credentials,
+                    remove=request.remove,
+                    from_file=request.from_file,
+                ),
+                timeout=CHANGE_SECONDS,
+                metadata=self._meta_leader.applied_metadata(),
+            )
 
             changes.update(zip(positions, response.changes, strict=True))
 

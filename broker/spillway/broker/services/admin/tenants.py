@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.queue_names import (
     DestinationName,
     Subject,
@@ -117,10 +116,9 @@ class TenantHandlers:
         # The guard is an entry of `secrets` that names newer fields. By it, nodes notice when an
         # older client writes this back without fields that it does not know.
         add_guard(tenant.http, guarded_fields(tenant.http))
-        if self._meta_leader.meta.feature(features.PATCHES):
-            # A client sends this back with a patch. `changed_tenant` accepts a patch without one,
-            # even if it undoes a concurrent change.
-            tenant.etag = etag_of(settings)
+        # A client sends this back with a patch. `changed_tenant` accepts a patch without one,
+        # even if it undoes a concurrent change.
+        tenant.etag = etag_of(settings)
         return tenant
 
     async def exist(self, destination: str) -> bool:

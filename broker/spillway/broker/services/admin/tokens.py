@@ -13,7 +13,6 @@ from typing import Any
 from urllib.parse import quote, unquote
 
 from msgspec.structs import asdict
-from spillway.broker.core import features
 from spillway.broker.core.access import (
     ANY,
     LEASE,
@@ -125,7 +124,6 @@ class TokenHandlers:
         """Creates a portal link, or has the meta group's leader do so."""
         now = self._now_ms()
         ttl_ms = checked_ttl_ms(request, now)
-        self._meta.require(features.LINKS)
         token_id, secret, digest = make_token()
         link = Link(
             token_id,
@@ -137,11 +135,9 @@ class TokenHandlers:
             maker,
         )
         if sources:
-            self._meta.require(features.WRITE_KEYS)
             link = LinkV2(**asdict(link), sources=tuple(sources))
             note(write_keys_for=sources)
         if request.sources:
-            self._meta.require(features.SOURCES, "sources: ")
             link = LinkV3(**asdict(link), sources_max=sources_max_of(request))
             note(sources_max=link.sources_max)
         note(scopes=[described(scope) for scope in link.scopes])

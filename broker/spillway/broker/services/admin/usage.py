@@ -11,7 +11,6 @@ from functools import cache
 from itertools import chain
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ANY, OFFERED, READ
 from spillway.broker.core.queue_names import Subject, join_subject, tenant_of
 from spillway.broker.core.shard.counts import HOUR_MS, CountsPage
@@ -67,7 +66,6 @@ class UsageHandler:
         )
         present = self._context.now_ms() // HOUR_MS
         hours = _selected_hours(request, present)
-        self._meta_leader.meta.require(features.USAGE)
 
         # All leaders must take the same hours, whatever their clocks say.
         asked = pb.GetUsageRequest()

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from spillway.broker.core import features, warehouse_tables
+from spillway.broker.core import warehouse_tables
 from spillway.broker.core.access import ADMIN, READ
 from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.core.queue_names import (
@@ -55,13 +55,12 @@ class TablesHandlers:
         """See admin_service.proto."""
         subject = await self._subject_of(request)
         change = _change_of(subject, request)
-        if self._meta.feature(features.SYNCS):
-            number = shard_of_tenant(subject, self._shards.count)
-            if await self._shards.forward(number, request, pb.RecordTablesResponse) is None:
-                found = TenantTables(self._shards.led_here(number).state, subject)
-                # The name of an erased tenant must not reach the log again.
-                if found.row.tables:
-                    await self._apply(number, change)
+        number = shard_of_tenant(subject, self._shards.count)
+        if await self._shards.forward(number, request, pb.RecordTablesResponse) is None:
+            found = TenantTables(self._shards.led_here(number).state, subject)
+            # The name of an erased tenant must not reach the log again.
+            if found.row.tables:
+                await self._apply(number, change)
         return pb.RecordTablesResponse()
 
     async def ForgetTables(
@@ -69,7 +68,6 @@ class TablesHandlers:
     ) -> pb.ForgetTablesResponse:
         """See admin_service.proto."""
         subject = await self._subject_of(request)
-        self._meta.require(features.SYNCS)
         number = shard_of_tenant(subject, self._shards.count)
         response = await self._shards.forward(number, request, pb.ForgetTablesResponse)
         if response is not None:
@@ -218,7 +216,7 @@ class TablesHandlers:
             return pb.REMAINS_REASON_PAUSED, []
         if last is not None and last.outcome in _FAILURES:
             return pb.REMAINS_REASON_SYNCS_FAIL, [last.answer]
-        if not self._meta.feature(features.SYNCS) or (last and not last.HasField("sync")):
+        if last and not last.HasField("sync"):
             return pb.REMAINS_REASON_NOT_REPORTED, []
         if report.not_erased:
             return pb.REMAINS_REASON_NOT_ERASABLE, report.not_erased

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
-from spillway.broker.core import directory, features
+from spillway.broker.core import directory
 from spillway.broker.core.access import (
     ADMIN,
     ANY,
@@ -128,8 +128,6 @@ class WriteKeyHandlers:
     ) -> pb.CreateWriteKeyResponse:
         _check_new_key(request)
         grace_ms = _checked_grace_ms(request)
-        has_settings = request.name or request.messages_per_second
-        self._meta.require(features.WRITE_KEY_SETTINGS if has_settings else features.WRITE_KEYS)
         await self._meta_leader.destination_or_route("source", request.source)
         response = await self._meta_leader.forward(
             request, pb.CreateWriteKeyResponse, metadata=issuer.metadata
@@ -158,7 +156,6 @@ class WriteKeyHandlers:
         """See admin_service.proto."""
         _check_new_key(request)
         key = _imported_key(request, self._now_ms())
-        self._meta.require(features.WRITE_KEY_SETTINGS)
         await self._meta_leader.destination_or_route("source", request.source)
         response = await self._meta_leader.forward(request, pb.ImportWriteKeyResponse)
         if response is None:
@@ -210,7 +207,6 @@ class WriteKeyHandlers:
         check_name("tenant", request.tenant)
         check_name("token_id", request.token_id)
         _check_settings(request.name, request.messages_per_second)
-        self._meta.require(features.WRITE_KEY_SETTINGS)
         response = await self._meta_leader.forward(
             request, pb.UpdateWriteKeyResponse, metadata=issuer.metadata
         )
@@ -273,9 +269,6 @@ class WriteKeyHandlers:
 
 async def valid_keys_of(meta_leader: MetaLeader, tenant: str, now_ms: int) -> list[pb.WriteKey]:
     """Asks the meta group's leader, as this process may not have heard of a change yet."""
-    # There are no write keys below this level, and an older leader does not know the call.
-    if not meta_leader.meta.feature(features.WRITE_KEYS):
-        return []
     request = pb.ListWriteKeysRequest(tenant=tenant)
     response = await meta_leader.forward(request, pb.ListWriteKeysResponse)
     if response is not None:

@@ -73,8 +73,7 @@ def cluster_status(
             reachable=node.id in responses,
             replicas=replicas[node.id],
             version=responses[node.id].version if node.id in responses else "",
-            # A node that reports no level supports level 1. 0 means that it did not respond.
-            feature_max=responses[node.id].feature_max or 1 if node.id in responses else 0,
+            feature_max=responses[node.id].feature_max if node.id in responses else 0,
             **(
                 {name: getattr(responses[node.id], name) for name in _RESOURCES}
                 if node.id in responses
@@ -154,24 +153,21 @@ def _group(
     if not replicas:
         return result
 
-    def latest(*responses: pb.GroupStatus) -> pb.GroupStatus:
-        return max(responses, key=lambda status: (status.term, status.commit_index))
-
-    newest = replicas[result.leader] if leaders else latest(*replicas.values())
-    # Nodes of 0.1.0 do not say who the members are.
-    with_members = [status for status in replicas.values() if status.voters]
-    # Take the members from the newest report, or else from the newest one that names them.
-    members = newest if newest.voters or not with_members else latest(*with_members)
-    result.voters.extend(members.voters)
-    result.learners.extend(members.learners)
+    newest = (
+        replicas[result.leader]
+        if leaders
+        else max(replicas.values(), key=lambda status: (status.term, status.commit_index))
+    )
+    result.voters.extend(newest.voters)
+    result.learners.extend(newest.learners)
     # A group is moving until its voters are the wanted nodes, and it has no learner (a replica that
     # does not vote yet). The flag is for the command line and the console to show, and starts no
     # move.
-    result.moving = bool(wanted and members.voters) and (
-        set(wanted) != set(members.voters) or bool(members.learners)
+    result.moving = bool(wanted and newest.voters) and (
+        set(wanted) != set(newest.voters) or bool(newest.learners)
     )
     for node_id, status in sorted(replicas.items()):
-        if node_id in members.voters or node_id in members.learners or not with_members:
+        if node_id in newest.voters or node_id in newest.learners:
             result.replicas.add(
                 node=node_id,
                 applied_index=status.applied_index,
@@ -187,17 +183,11 @@ def _problems(result: pb.GetClusterStatusResponse) -> None:
 
     reachable = {report.node.id for report in result.nodes if report.reachable}
     for report in result.nodes:
-        # Below the level MEMBERS no node can be removed, so a lost one is started anew with an
-        # empty data directory.
         if not report.reachable:
             say(
                 f"node {report.node.id} does not respond",
                 "restart the node; if it is permanently lost: "
-                + (
-                    f"spillway cluster remove {arguments(report.node.id)}"
-                    if result.feature_level >= features.MEMBERS
-                    else "start a replacement with an empty data_dir"
-                ),
+                f"spillway cluster remove {arguments(report.node.id)}",
             )
         # `demoted` is the reason, and empty for a node that is not demoted.
         if report.node.demoted:
@@ -343,9 +333,7 @@ def _feature_problems(result: pb.GetClusterStatusResponse, say: Callable[[str, s
 
 
 def _upgrade(level: int) -> str:
-    newer = (
-        f"version {features.LEVELS[level].since} or newer"
-        if level in features.LEVELS
-        else "the version of the other nodes"
+    return (
+        f"run {features.version_for(level)} on each node named, and remove any lower "
+        "feature_level_max"
     )
-    return f"run {newer} on each node named, and remove any lower feature_level_max"

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Any
 
-from spillway.broker.core import features, rows
+from spillway.broker.core import rows
 from spillway.broker.core.queue_names import encode_destination
 from spillway.broker.runtime.cpu.spare_time import SpareTime
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
@@ -239,9 +239,6 @@ class DeadLetterSummary:
         await self._meta_leader.check_subject(
             request.destination, request.tenant if request.HasField("tenant") else None
         )
-        # Below this level, some leader may not know the call. The client is asked to upgrade,
-        # instead of getting a response in which that leader's shards are missing.
-        self._meta_leader.meta.require(features.OVERVIEWS)
         response = await _added_up(self._shards.spare_time, *await self._ask(request, b""), size)
         # Only the sum over all leaders says which reasons belong to the rest, so they are asked
         # again.

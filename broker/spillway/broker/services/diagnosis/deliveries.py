@@ -15,7 +15,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 import grpc
-from spillway.broker.core import features, rows
+from spillway.broker.core import rows
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.policy import ENDPOINT_SUFFIXES, owner_of
@@ -142,9 +142,6 @@ class Deliveries:
         _check(request)
         names = await self._readable(request)
         meta = self._meta_leader.meta
-        # Below this level, some leader may not know the call. The client is asked to upgrade,
-        # instead of getting a response in which that leader's shards are missing.
-        meta.require(features.DELIVERY_LOG)
         sliced = self._shards.sliced
         named = names if names and request.destinations else []
         response = pb.ListDeliveriesResponse(

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from typing import Any
 
 import grpc
-from spillway.broker.core import features
 from spillway.broker.core.access import ANY, READ, Permissions
 from spillway.broker.core.diagnosis import history_rows
 from spillway.broker.core.diagnosis.history import EVERYTHING, MINUTE_MS
@@ -137,9 +136,6 @@ class Histories:
         response = pb.GetHistoryResponse()
         tenant = request.tenant if request.HasField("tenant") else None
         names = await self._names(request, response)
-        # Below this level, some process may not know the call. The client is asked to upgrade,
-        # instead of getting sums that lack that node.
-        self._meta_leader.meta.require(features.COUNTS)
         others = (
             [process for process in self._members.processes if process != self._members.process_id]
             if names != []

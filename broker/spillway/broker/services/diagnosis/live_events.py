@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from spillway.broker.core import drops, features
+from spillway.broker.core import drops
 from spillway.broker.core.access import ANY, READ, RESEND
 from spillway.broker.core.diagnosis.live_samples import EVENTS_MAX, SampledEvent
 from spillway.broker.core.queue_names import decode_target, encode_subject, split_endpoint
@@ -81,7 +81,6 @@ class LiveEvents:
         if (permissions := restricted(READ)) and not permissions.somewhere(READ, tenant):
             raise denied(current(), "read or admin", ANY, tenant)
         before = decode_cursor(Positions, request.cursor) if request.cursor else {}
-        self._meta.require(features.LIVE_EVENTS)
 
         excerpts, missing = await self._polls.gather(tenant, current().account, before)
         positions = {process: excerpt.position for process, excerpt in excerpts.items()}

@@ -15,7 +15,6 @@ import asyncio
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ANY, READ, Permissions, Scope
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.queue_names import encode_destination
@@ -160,9 +159,6 @@ class MessageIdSearch:
         # caller cannot find out which other names exist.
         if name:
             await self._meta_leader.destination_or_route("destination", name)
-        # Below this level, some leader may not know the call. The client is asked to upgrade,
-        # instead of getting a response in which that leader's shards are missing.
-        meta.require(features.SEARCHES)
 
     async def SearchMessagesHere(
         self, request: pb.SearchMessagesRequest, local: LocalShards

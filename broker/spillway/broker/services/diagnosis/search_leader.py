@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing
 
-from spillway.broker.core import features, outbox, rows
+from spillway.broker.core import outbox, rows
 from spillway.broker.core.access import ANY, RESEND, Permissions
 from spillway.broker.core.queue_names import (
     OUTBOX,
@@ -183,7 +183,6 @@ class LeaderSearch:
             leader.ids,
             context.now_ms(),
             copies,
-            by_owner=context.feature(features.SEARCH_BY_OWNER),
         )
 
     def _shards_in_order(self, progress: SweepProgress) -> Generator[int]:

@@ -325,10 +325,8 @@ class Sweep:
         ids: IdIndex,
         now_ms: int,
         found: dict[Copy, None],
-        by_owner: bool = True,
     ) -> None:
-        """Adds to `found`. The steps of `criteria.plan` must have been taken. For `by_owner`, see
-        `_search_log`."""
+        """Adds to `found`. The steps of `criteria.plan` must have been taken."""
         self.searched = 0
         """Rows of wanted tenants that were checked."""
         criteria.check_tag(number, state)
@@ -340,7 +338,6 @@ class Sweep:
         # `search_leader` shares this dictionary among the sweeps of all its shards. It stops them
         # by its size, and reports its keys as the result.
         self._found = found
-        self._by_owner = by_owner
         # The kind of rows that the present stage reads.
         self._kind = b""
         # A uid's sequence as those rows encode it, or empty if they cannot have it.
@@ -411,21 +408,15 @@ class Sweep:
 
     def _search_log(self, first_owner: bytes, first_sequence: int) -> Iterator[bytes]:
         """Adds the copies from an owner and a sequence on. In place of a row, it yields the owner
-        (the hash of the tenant) of a wanted copy and the next sequence.
-
-        Nodes before version 0.7.0 name no owner: they take the copies of all tenants in the order
-        of their sequences, so each page has to read them all. That order is kept for their page
-        tokens, and as long as such a node may get a token from here."""
+        (the hash of the tenant) of a wanted copy and the next sequence."""
         criteria, number = self._criteria, self._number
         logged = criteria.logged(number, self._state, self._now_ms)
         ids = (criteria.message_id, criteria.sequence_in(number))
         owners = logged.owners(
             *ids, criteria.tenants if criteria.owners() else (), first_owner or LAST_OWNER
         )
-        by_owner = first_owner or (self._by_owner and not first_sequence)
-        # The empty owner stands for all owners at once.
-        for owner in owners if by_owner else [b""]:
-            for _ in logged.steps(*ids, [owner] if owner else owners):
+        for owner in owners:
+            for _ in logged.steps(*ids, [owner]):
                 yield b""
             copies = [
                 copy

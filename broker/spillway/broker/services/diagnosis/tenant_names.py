@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import islice, takewhile
 from typing import Any
 
-from spillway.broker.core import features, rows
+from spillway.broker.core import rows
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.queue_names import (
@@ -79,9 +79,6 @@ class TenantNames:
             permissions := restricted(READ)
         ) is not None and not permissions.allows_all_tenants_somewhere(READ):
             raise denied(current(), "read", ANY)
-        # Below this level, some leader may not know the call. The client is asked to upgrade,
-        # instead of getting a response in which that leader's shards are missing.
-        self._meta_leader.meta.require(features.NAMES)
 
         directory = self._meta_leader.meta.directory
         places = list(request.destinations) or await self._shards.spare_time.select(

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import READ
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import endpoints_of, owner_subject
@@ -144,9 +143,6 @@ class TenantOverview:
         check_size("destinations", len(request.destinations), NAMED_MAX, "names")
         for i, name in enumerate(request.destinations):
             check_destination(f"destinations[{i}]", name)
-        # Below this level, some leader may not know the call. The client is asked to upgrade,
-        # instead of getting a response in which that leader's shards are missing.
-        self._meta.require(features.OVERVIEWS)
 
     @staticmethod
     def _may_read(name: str, tenant: str) -> bool:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.core.policy import owner_of
 from spillway.broker.core.queue_names import encode_destination
@@ -48,7 +47,6 @@ class UserSearch:
     ) -> pb.SearchUserResponse:
         """See admin_service.proto."""
         _check(request)
-        self._meta.require(features.USER_SEARCH)
         tenant = request.tenant if request.HasField("tenant") else None
         asked = pb.SearchMessagesRequest(
             tenant=tenant, key=request.key, page_token=request.page_token

@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import READ, Permissions
 from spillway.broker.core.bounds import NUMBER_MAX
 from spillway.broker.core.policy import owner_of
@@ -87,7 +86,6 @@ class Violations:
         """See admin_service.proto."""
         tenant, permissions = request.tenant, restricted(READ)
         check_name("tenant", tenant, empty=True)
-        self._meta.require(features.VIOLATIONS)
         routed, names = await self._seen_at_sources(tenant, permissions)
         parts, missing = await self._shards.ask_all(
             self.ListViolationsHere, request, RequiredShards.PART

@@ -85,11 +85,6 @@ class PeerNames(grpc.aio.ServerInterceptor):
         # While this node is joining, it does not know the members, and would refuse them all.
         if self._members.complete and self._members.keys().isdisjoint(names):
             return f"the certificate names {certified}, which is not a node of the cluster"
-        if isinstance(request, share_service_pb2.ShareRequest) and request.node_id not in names:
-            return (
-                f"the certificate names {certified}, but the request says that it comes from "
-                f"{request.node_id[:80]!r}"
-            )
         # `runtime.limits.report_tree` files a report under the id in the request. So without this
         # check, one node could replace another's share of the cluster's totals.
         if (

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.bounds import NUMBER_MAX
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.jobs.erasure.feed import Feed
@@ -36,8 +35,6 @@ class ErasureService(ErasureServiceServicer):
 
     async def TakeStep(self, request: pb.TakeStepRequest, context: Any) -> pb.TakeStepResponse:
         """Takes one step of some erasures in shards that this process leads."""
-        # Below this level, some replica could not read the entries of an erasure.
-        self._meta.require(features.ERASURE)
         # The first value is STEP_UNSPECIFIED.
         if request.step not in pb.Step.values()[1:]:
             raise RequestError("step", f"{request.step} is not a step")

@@ -10,7 +10,6 @@ from typing import Any
 
 from spillway.broker.config import is_nowhere, split_address
 from spillway.broker.errors import ConfigError, RequestError
-from spillway.broker.runtime.membership.feature_levels import Levels
 from spillway.broker.runtime.membership.joining import JoinCoordinator, introduction_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
@@ -36,14 +35,12 @@ class MemberService(member_service_pb2_grpc.MemberServiceServicer):
         meta: MetaRuntime,
         members: Members,
         joining: JoinCoordinator,
-        levels: Levels,
         leaders: Leaders,
         links: Links,
     ) -> None:
         self._meta = meta
         self._cluster = members
         self._joining = joining
-        self._levels = levels
         self._leaders = leaders
         self._links = links
         # This turns the handler's errors into gRPC statuses, from which the joining node learns why
@@ -56,8 +53,6 @@ class MemberService(member_service_pb2_grpc.MemberServiceServicer):
         # A member that comes back unchanged needs no leader. There may be none until it is back.
         if self._joining.knows(request):
             return self._members()
-        # This raises Unavailable until the cluster has the feature level at which nodes may join.
-        self._levels.require_members()
         leader = await self._leaders.find_meta()
         passed_on = any(key == PASSED_ON for key, _ in context.invocation_metadata() or ())
         if leader != self._leaders.own and not passed_on:

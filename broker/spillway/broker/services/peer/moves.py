@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.jobs.moves.steps import MoveSteps
@@ -39,9 +38,6 @@ class MoveService(MoveServiceServicer):
         # does not know.
         if request.step not in pb.MoveStep.values()[1:]:
             raise RequestError("step", f"{request.step} is not a step")
-        # Raising sequences writes a note into the log that replicas below this level cannot read.
-        if request.sequence:
-            self._meta.require(features.COLOCATION)
         count("shards", len(request.shards), SHARDS_MAX)
         # `count` refuses a value above a limit. A shard counts on from these two values for good,
         # so they must stay well below the highest that can be stored.

@@ -26,10 +26,6 @@ class ShareService(share_service_pb2_grpc.ShareServiceServicer):
         self._lender = lender
         self._borrower = borrower
 
-    async def Share(self, request: pb.ShareRequest, context: Any) -> pb.ShareResponse:
-        """Takes the report that each node sends to every other one below feature level 4."""
-        return self._reports.receive(request)
-
     async def Pool(self, request: pb.PoolRequest, context: Any) -> pb.PoolResponse:
         """Takes a report on its way to the meta group's leader, or the cluster's total on its way
         back."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from spillway.broker.core import drops, features
+from spillway.broker.core import drops
 from spillway.broker.core.access import PRODUCE, Permissions
 from spillway.broker.core.drops import LeftOut
 from spillway.broker.core.entry import Option
@@ -119,7 +119,6 @@ class Sorter:
         rules: RecordRules,
         shards: Shards,
         storage_quotas: StorageQuotas,
-        lanes: bool,
         batch_bytes_max: int,
     ) -> None:
         self._request = request
@@ -128,8 +127,6 @@ class Sorter:
         self._rules = rules
         self._shards = shards
         self._storage_quotas = storage_quotas
-        # Whether the cluster's feature level allows the bulk lane.
-        self._lanes = lanes
         self._batch_bytes_max = batch_bytes_max
         self._shard_count = context.config.shards
         self._payload_max = context.config.payload_bytes_max
@@ -139,7 +136,6 @@ class Sorter:
         # the same, and then share one object.
         self._last_chosen: list[CopyTo] | None = None
         self._last_targets = _NO_TARGETS
-        self._names_routes = context.feature(features.ROUTE_FIELDS)
         # The last argument of `_needs_route`, and its result.
         self._examined_targets = _NO_TARGETS
         self._examined_need_route = False
@@ -315,8 +311,7 @@ class Sorter:
     def _is_bulk(self, i: int, lane: int) -> bool:
         if lane not in (LANE_LIVE, LANE_BULK):
             raise RequestError(f"records[{i}].lane", f"{lane} is not a lane; use LIVE or BULK")
-        # Until the cluster's feature level has lanes, bulk records go into the live lane.
-        return lane == LANE_BULK and self._lanes
+        return lane == LANE_BULK
 
     # Routes and storage quotas
 
@@ -394,7 +389,7 @@ class Sorter:
         elif chosen is not self._last_chosen:
             self._last_chosen = chosen
             self._last_targets = Targets(tuple([copy.target for copy in chosen]), tuple(left_out))
-        if self._names_routes and self._needs_route(self._last_targets):
+        if self._needs_route(self._last_targets):
             body = _with_route(body, record.destination)
         self._add(i, record, leader.number, queue, body, option, self._last_targets)
 

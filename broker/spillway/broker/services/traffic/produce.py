@@ -26,7 +26,6 @@ from functools import lru_cache
 from google.protobuf.message import DecodeError
 from spillway.broker.core.access import PRODUCE, READ, Permissions
 from spillway.broker.core.admission import prices
-from spillway.broker.core.features import LANES, PRODUCERS
 from spillway.broker.core.outbox import Choice
 from spillway.broker.core.queue_names import decode_subject, tenant_subject_of
 from spillway.broker.errors import RequestError
@@ -193,11 +192,7 @@ class Intake:
         records = fast_parse.read(data, producer, self._rules.plain, config.payload_bytes_max)
         # An event with `integrations` may opt out of its destination, which only the general path
         # checks.
-        if (
-            records is None
-            or (records.bulk and not self._has_lanes())
-            or (not self.peer and has_integrations(data))
-        ):
+        if records is None or (not self.peer and has_integrations(data)):
             return None
         if not all(self._is_valid(records, i) for i in records.unchecked):
             return None
@@ -299,7 +294,7 @@ class Intake:
             # Two clients may have chosen the same id. A shard would drop the records of one as
             # duplicates of the other's, so the id is extended by its origin.
             may_replay = _may_replay(permissions)
-            if _needs_origin(request.producer, may_replay) and self._meta.feature(PRODUCERS):
+            if _needs_origin(request.producer, may_replay):
                 request.origins = origins
         if self.peer and view.choices:
             # Without the peer's choices, filters would run again here, and a direct record that has
@@ -393,7 +388,6 @@ class Intake:
             self._rules,
             self._shards,
             self._storage_quotas,
-            self._has_lanes(),
             BATCH_BYTES_MAX,
         )
         batches = sorter.batches()
@@ -401,11 +395,6 @@ class Intake:
             return self._create_then_submit(stream, request, call, batches, sorter.unknown)
         self._submit(stream, call, batches)
         return call
-
-    def _has_lanes(self) -> bool:
-        """Returns whether the bulk lane may be used. A node that passes such records on has checked
-        that."""
-        return self.peer or self._meta.feature(LANES)
 
     async def _create_then_submit(
         self,

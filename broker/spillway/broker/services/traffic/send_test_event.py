@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, PRODUCE
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.policy import owner_of
@@ -96,9 +95,6 @@ class SendTestEventHandler:
         """Raises an error if the caller may not send this event, or if it would not arrive as
         intended. `known` is the destination, as the directory has it."""
         destination, tenant = request.destination, request.tenant
-        # This refuses the call while old nodes remain. Their replicas would let other attempts
-        # displace that of the test event.
-        self._meta_leader.meta.require(features.TEST_EVENTS)
         # `restricted` returns None if the caller has the admin scope everywhere.
         if (
             (permissions := restricted(ADMIN)) is None

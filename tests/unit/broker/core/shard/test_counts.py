@@ -14,6 +14,7 @@ from spillway.broker.core.entry import (
     RELEASE,
     RETRY,
     THROTTLED,
+    VERSION_OF_HEADS,
     VERSION_OF_SHARES,
     Expire,
     Trim,
@@ -77,7 +78,7 @@ def test_what_is_counted() -> None:
 
 def test_entries_of_older_versions_are_not_counted() -> None:
     """Replicas of older versions apply them, too, and must end in the same state."""
-    log = Log()
+    log = Log(VERSION_OF_HEADS)
     log.enqueue(b"x")
     log.finish(1)
     log.checkpoint()

@@ -3,7 +3,6 @@ failures."""
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 from spillway.broker.core.diagnosis import last_failures
 from spillway.broker.core.diagnosis.last_failures import Failure, Failures
@@ -15,16 +14,13 @@ from spillway.broker.core.entry import (
     REJECT,
     RELEASE,
     RETRY,
-    VERSION,
     VERSION_OF_HEADS,
-    Entry,
     Expire,
     HeadAction,
     HeadsEntry,
     decode_entry,
     encode_entry,
 )
-from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.shard import Effects
 
 from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, Log
@@ -45,16 +41,6 @@ def failed(log: Log, *bodies: bytes, reason: str = "HTTP 503") -> list[int]:
     base = log.enqueue(*bodies).base
     log.settle(log.grant(len(bodies)), 0, RETRY, argument=NOW + 60_000, reason=reason)
     return [base + i for i in range(len(bodies))]
-
-
-def test_an_entry_without_heads_is_as_older_nodes_read_it() -> None:
-    """An entry without heads has the thirteen parts of version 2. Older nodes refuse a longer
-    one."""
-    assert msgspec.msgpack.decode(encode_entry(Entry(VERSION, NOW))) == [2, NOW, *[[]] * 11]
-    entry = HeadsEntry(VERSION_OF_HEADS, NOW, heads=[HeadAction(QUEUE, DEAD, 5, "why")])
-    assert decode_entry(encode_entry(entry)) == entry
-    with pytest.raises(CorruptEntry):
-        decode_entry(msgspec.msgpack.encode([2, NOW, *[[]] * 12]))
 
 
 def test_the_end_of_a_backoff_changes_nothing_else(log: Log) -> None:
@@ -94,6 +80,7 @@ def test_a_head_that_is_leased_or_another_one_stays(log: Log) -> None:
 def test_the_last_failure_is_known_by_queue_tenant_and_destination(log: Log) -> None:
     """The last failure is known for the queue, its tenant and its destination, with the time of the
     first one in a row. Giving a lease back is no failure."""
+    log.version_of_notes = VERSION_OF_HEADS  # so that an earlier `now` is not taken for the time
     failed(log, b"a", b"b")
     log.apply(now=NOW + 5)
     assert (

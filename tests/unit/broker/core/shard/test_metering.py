@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 from spillway.broker.core import rows
-from spillway.broker.core.entry import VERSION_OF_DROPS
+from spillway.broker.core.entry import VERSION_OF_DROPS, VERSION_OF_HEADS
 from spillway.broker.core.shard import metering
 from spillway.broker.core.shard.counts import HOUR_MS
 
@@ -15,7 +15,7 @@ from tests.unit.broker.core.shard_log import NOW, Log
 @pytest.mark.parametrize("row_bytes_max", [0, 45, metering.ROW_BYTES_MAX])
 def test_checkpoints_reads_and_restarts_change_no_count(monkeypatch, row_bytes_max):
     monkeypatch.setattr(metering, "ROW_BYTES_MAX", row_bytes_max)
-    rnd, log, expected = random.Random(1), Log(), {}
+    rnd, log, expected = random.Random(1), Log(VERSION_OF_HEADS), {}
     log.enqueue(b"before the feature level")
     log.version_of_notes = VERSION_OF_DROPS
     for step in range(300):

@@ -6,7 +6,7 @@ import pytest
 from spillway.broker.core import rows
 from spillway.broker.core.entry import ACK
 
-from tests.unit.broker.core.shard_log import OTHER, QUEUE, Log
+from tests.unit.broker.core.shard_log import OTHER, QUEUE, TOTALS, Log
 
 
 def backlog(monkeypatch: pytest.MonkeyPatch) -> tuple[Log, int, list[bytes]]:
@@ -33,7 +33,7 @@ def test_a_follower_drains_a_queue_without_reading_its_message(
     log.settle(log.grant(1), 1, ACK, sequence)
     assert read == [rows.QUEUE + QUEUE, rows.TENANT + b"d\0t"]
     log.checkpoint()
-    assert {key[:1] for key in log.view.rows} == {rows.STATS, rows.CLOCK}
+    assert {key[:1] for key in log.view.rows} <= TOTALS
     assert (log.shard.counters[b"d"].messages, log.shard.counters[b"d"].size) == (0, 0)
 
 

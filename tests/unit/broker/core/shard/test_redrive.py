@@ -14,6 +14,7 @@ from spillway.broker.core.entry import (
     DONE,
     GONE,
     RETRY,
+    VERSION_OF_HEADS,
     Enqueue,
     Option,
     Settle,
@@ -22,7 +23,7 @@ from spillway.broker.core.entry import (
 from spillway.broker.core.shard import SettleStatus, dedup
 from spillway.contract.hashing import PART
 
-from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, Log, dead_key
+from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, TOTALS, Log, dead_key
 
 BASE = 1 << 20  # sequence of the first entry's first message
 NUMBERS = [b"%02d" % n for n in range(80)]
@@ -157,6 +158,7 @@ def test_a_head_that_stays_keeps_its_attempts(log: Log) -> None:
 def test_redriven_bodies_count_as_unsaved(log: Log) -> None:
     """Bodies that are put back count as unsaved until they are finished, purged or saved, because
     they are in memory only."""
+    log.version_of_notes = VERSION_OF_HEADS  # later ones also have unsaved counts
     log.enqueue(b"12345", b"678", b"9")
     log.checkpoint()
     keys = log.reject(2)
@@ -313,13 +315,7 @@ def test_a_purge_leaves_nothing(log: Log, no_cache: None, count: int, saved: int
     log.enqueue(b"later")
     log.checkpoint()
     assert log.bodies() == [b"later"]
-    assert {k[:1] for k in log.view.rows} == {
-        rows.QUEUE,
-        rows.MESSAGE,
-        rows.STATS,
-        rows.TENANT,
-        rows.CLOCK,
-    }
+    assert {k[:1] for k in log.view.rows} - TOTALS == {rows.QUEUE, rows.MESSAGE, rows.TENANT}
     assert sum(k[:1] == rows.MESSAGE for k in log.view.rows) == 1
     assert log.shard.tenant_backlog(b"d\0t") == (1, 5)
 

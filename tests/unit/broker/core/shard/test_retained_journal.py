@@ -130,7 +130,7 @@ def test_journals_retain_what_the_lists_of_tenants_would(small, seed, bytes_max)
         assert evicted_ms(new[0], b"d\0" + tenant, now) >= evicted_ms(old, b"d\0" + tenant, now)
     assert stored(new[0]) == stored(new[1])
 
-    assert new[0].shard.retained.needs_trim(keep, now + 60_000, True)
+    assert new[0].shard.retained.needs_trim(keep, now + 60_000)
     new[0].apply(notes=Notes([], [], [keep]), now=now + 60_000)
     assert not stored(new[0]) and not new[0].shard.retained.destinations()
 
@@ -162,9 +162,9 @@ def test_a_lower_limit_is_reached_in_small_steps_and_fairly(small, monkeypatch):
     log, lower = log_of(VERSION_OF_BLOCKS), Keep(b"d", 60_000, 1000)
     deliver(log, b"1", b"2", name=b"d\0quiet\0k", keep=MINUTE)
     deliver(log, *[b"loud"] * 50, name=b"d\0loud\0k", keep=MINUTE)
-    assert not log.shard.retained.needs_trim(MINUTE, NOW, True)
+    assert not log.shard.retained.needs_trim(MINUTE, NOW)
     entries = 0
-    while log.shard.retained.needs_trim(lower, NOW, True):
+    while log.shard.retained.needs_trim(lower, NOW):
         log.apply(notes=Notes([], [], [lower]))
         entries += 1
     assert 10 < entries < 30 and 900 < log.shard.retained.total_bytes() <= 1000

@@ -71,7 +71,7 @@ def test_what_was_kept_before_the_level_is_shared_too(monkeypatch):
     """Older entries write none of the new rows. Their messages stay replayable, and a later burst
     does not drop them."""
     monkeypatch.setattr(retained_module, "MOVED_MAX", 2)
-    log = Log()
+    log = Log(VERSION_OF_HEADS)
     burst(log, b"loud", 30)
     deliver(log, b"1", b"2", name=b"d\0quiet\0k", keep=HOUR)
     assert {key[:1] for key in keys(log, *rows.RETAINED_KINDS, *rows.RETAINED_INDEXES)} == {

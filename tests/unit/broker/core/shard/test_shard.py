@@ -27,7 +27,7 @@ from spillway.broker.core.shard import SettleStatus
 from spillway.broker.core.shard import leases as leases_module
 from spillway.broker.core.shard import queues as queues_module
 
-from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, Log
+from tests.unit.broker.core.shard_log import NOW, OTHER, QUEUE, TOTALS, Log
 
 # Found by the properties
 
@@ -377,7 +377,7 @@ def test_a_message_that_lives_between_checkpoints_costs_no_row(log: Log) -> None
     log.enqueue(b"1")
     log.settle(log.grant(1), 1, ACK, 1 << 20)
     made = log.shard.checkpoint()
-    assert {k[:1] for k, _ in made.puts} == {rows.STATS, rows.CLOCK}
+    assert {k[:1] for k, _ in made.puts} <= TOTALS
     assert made.deletes == made.ranges == []
     assert log.shard.unsaved_bytes == 0
 

@@ -122,7 +122,7 @@ async def test_other_processes_count_but_each_keeps_its_part(world, monkeypatch)
     world.know("d", policy=Policy(tenant_retention=QUOTA))
     shards = world.node.shards
     keys = [n for n in range(40) if world.node.context.shard_of(b"d\0t\0%d" % n) == 1][:6]
-    monkeypatch.setattr(world.node.reports, "dead", lambda subject, now: QUOTA.bytes_max)
+    monkeypatch.setattr(world.node.reports, "dead", lambda subject: QUOTA.bytes_max)
     monkeypatch.setattr(shards, "led", lambda: [shards[1].leader])
     await reject(world, keys)
     assert world.totals("d").dead == 4

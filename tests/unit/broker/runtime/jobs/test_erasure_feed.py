@@ -341,12 +341,3 @@ async def test_a_shard_without_a_leader_is_not_left_out(leader, follower, monkey
     leader.node.shards[2].role_changed(Role.FOLLOWER, 1, None)
     with pytest.raises(Refused, match="UNAVAILABLE: shard 2 has no leader"):
         await follower.page()
-
-
-async def test_only_an_older_node_proves_that_there_are_none(leader):
-    """This node may not have heard yet that the level has risen."""
-    erase(leader, b"ada")
-    leader.node.meta.directory.level = 4
-    assert await Follower(leader).rest() == finished(b"ada")
-    replicated(leader, n2=OLD, n3=OLD)
-    assert await Follower(leader).rest() == {}

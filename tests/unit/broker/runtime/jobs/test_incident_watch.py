@@ -127,8 +127,8 @@ async def test_nothing_is_done_unless_somebody_wants_to_know(world: Watched) -> 
 
 
 async def test_what_fails_is_told(world: Watched) -> None:
-    """There is an event for a parked destination, a parked tenant, a tenant whose message fails,
-    and dead letters. What works gets none."""
+    """There is an event for a parked destination, and for dead letters. What works gets none, and
+    single tenants are left to `tenant_watch`."""
     world.know(NOTIFICATIONS, "stuck", "well")
     await world.look(1)
     await world.fail("d", OUTCOME_DOWN)
@@ -140,14 +140,10 @@ async def test_what_fails_is_told(world: Watched) -> None:
     assert world.stored() == [
         ("dead_lettered", "ops", None),
         ("failing", "d", None),
-        ("failing", "other", "a"),
-        ("failing", "stuck", "b"),
     ]
     assert sorted(world.explained, key=str) == [
         ("d", None),
         ("ops", None),
-        ("other", "a"),
-        ("stuck", "b"),
     ]
 
 
@@ -195,7 +191,7 @@ async def test_another_node_remembers(world: Watched) -> None:
     answer = await world.events.asked(pb.GetStandingsRequest(memory=memory))
     assert list(answer.shards) == [1, 2] and [
         (one.subject, one.fails) for one in answer.standings
-    ] == [(b"d", True)]
+    ] == [(b"d", True), (b"d\0t", True)]
     assert not answer.HasField("memory")
     assert (await world.events.asked(pb.GetStandingsRequest())).memory == memory
     await world.look(8)

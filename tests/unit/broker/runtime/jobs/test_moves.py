@@ -239,7 +239,7 @@ async def test_a_leader_waits_for_the_placement_that_its_log_has_followed(hub, t
     await time.run(1)
     assert not call.done.done()
     colocation.revision += 1
-    shard.leader.follow_moves()
+    shard.leader.follow_directory()
     await time.finish(call.done)
 
 

@@ -18,7 +18,6 @@ from spillway.v1.queue_service_pb2 import (
     OUTCOME_HOLD,
     OUTCOME_RETRY,
     OUTCOME_THROTTLED,
-    SETTLEMENT_RESULT_REFUSED,
 )
 
 from tests.golden import golden
@@ -202,14 +201,6 @@ async def test_a_tenant_whose_events_are_all_held_does_not_fail(world, first):
     await scene.run(15, t=OUTCOME_HOLD)
     assert not scene.told() and not (await scene.tenant()).disabled
     assert not world.node.breakers.failing()
-
-
-async def test_a_hold_is_refused_while_older_nodes_could_not_apply_it(world):
-    world.node.meta.directory.level = 6
-    scene = Holds(world)
-    await world.put("d", b"1")
-    call = world.settle((await scene.take())[0], OUTCOME_HOLD)
-    assert list(call.results) == [SETTLEMENT_RESULT_REFUSED] and not await scene.stuck()
 
 
 @pytest.mark.parametrize("ending", ["offered again", "delivered", "dead-lettered"])

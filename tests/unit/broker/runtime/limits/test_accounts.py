@@ -8,7 +8,7 @@ import json
 from contextlib import suppress
 
 import pytest
-from spillway.broker.core import erasure, features, rows
+from spillway.broker.core import erasure, rows
 from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy, Retention
 from spillway.broker.core.scheduler import tallies
@@ -243,9 +243,7 @@ async def test_dedup_ids_take_their_tenants_share_of_the_disk_until_they_expire(
 
 
 @pytest.mark.parametrize("budget", [Retention(1500), Retention(age_ms_max=1000)])
-@pytest.mark.parametrize("level", [features.ACCOUNTS - 1, features.ACCOUNTS])
-async def test_only_the_fillers_copies_are_skipped_and_that_shows(world, budget, level):
-    world.node.meta.directory.level = level
+async def test_only_the_fillers_copies_are_skipped_and_that_shows(world, budget):
     world.know("d", policy=Policy(retention=budget))
     world.know("a", NOTIFICATIONS)
     world.route("hub", Target("d", "", True))
@@ -267,7 +265,7 @@ async def test_only_the_fillers_copies_are_skipped_and_that_shows(world, budget,
         )
     ).counts
     assert {one.tenant: one.discarded for one in counts} == {
-        "t": 6 if level == features.ACCOUNTS else 0,
+        "t": 6,
         "quiet": 0,
     }
     events = map(
@@ -275,7 +273,7 @@ async def test_only_the_fillers_copies_are_skipped_and_that_shows(world, budget,
     )
     assert [(one["type"], one["destination"], one["tenant"]) for one in events] == [
         ("copies_skipped", "d", "t")
-    ] * (level == features.ACCOUNTS)
+    ]
     (worst,) = (
         await world.admin(
             "ListDestinationStats",
@@ -313,7 +311,6 @@ def names_in_accounts(world):
 async def test_a_notice_of_skipped_copies_outlasts_a_restart(tmp_path):
     for life in range(3):
         world = World(tmp_path)
-        world.node.meta.directory.level = features.ACCOUNTS
         world.know("d", NOTIFICATIONS)
         world.host.indexes.update(
             {number: runtime.applied for number, runtime in world.node.shards.items()}

@@ -3,20 +3,17 @@ close everywhere, and its budget counts the messages of all nodes."""
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from spillway.broker.core import features
 from spillway.broker.core.policy import Limit, Policy, Retention
-from spillway.broker.core.scheduler.limit_parts import LOAD_SHARE_MIN, part_of_limit
+from spillway.broker.core.scheduler.limit_parts import pooled_part, weight_of
+from spillway.broker.core.scheduler.tallies import Tally
 from spillway.broker.runtime.limits import peer_reports, storage_quotas
 from spillway.broker.runtime.replica import breakers
-from spillway.peer.v1.share_service_pb2 import SharedSubject, ShareRequest
 from spillway.v1.queue_service_pb2 import OUTCOME_ACK, OUTCOME_DOWN
 
 from tests.unit.broker.node_world import Problem, World, payloads
@@ -36,50 +33,50 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     made.store.close()
 
 
-def tell(
-    world: World,
-    number: int,
-    *subjects: SharedSubject,
-    node: str = "n2",
-    asked: tuple[bytes, ...] = (),
-) -> Any:
-    """Delivers the report of another node. Returns the answer."""
-    return world.node.reports.receive(
-        ShareRequest(node_id=node, number=number, subjects=subjects, asked=asked)
-    )
+async def tell(world: World, others: dict[bytes, Tally] | None = None) -> None:
+    """Makes an exchange in which the other nodes have reported this, all together."""
+    await world.node.reports.follow(others or {}, None)
 
 
-@given(st.lists(st.floats(0, 1e6), min_size=2, max_size=9))
-def test_parts_of_a_limit_add_up_to_no_more_than_it(demands: list[float]) -> None:
+def closed_until(ms: int) -> Tally:
+    return Tally(tripped=1, until_ms=ms)
+
+
+def loaded(offered_load: int) -> Tally:
+    return Tally(offered_load=offered_load, weight=offered_load)
+
+
+@given(st.lists(st.integers(0, 10**6), min_size=2, max_size=9))
+def test_parts_of_a_limit_add_up_to_no_more_than_it(loads: list[int]) -> None:
     """The parts of the nodes that have work add up to the whole limit. A node without work keeps a
     small part, so that it can start."""
+    count, total = len(loads), sum(loads)
+    weights = [own and weight_of(own, Tally(offered_load=total - own), count) for own in loads]
     parts = [
-        part_of_limit(own, [d for j, d in enumerate(demands) if j != i and d > 0], len(demands))
-        for i, own in enumerate(demands)
+        pooled_part(own, Tally(offered_load=total - own, weight=sum(weights) - weight), count)
+        for own, weight in zip(loads, weights, strict=True)
     ]
-    working = [part for part, own in zip(parts, demands, strict=True) if own > 0]
-    assert sum(working) <= 1 + 1e-9 and all(0 < part <= 1 for part in parts)
-    if working:
-        assert sum(working) == pytest.approx(1)
-        assert min(working) >= LOAD_SHARE_MIN / (1 + LOAD_SHARE_MIN * len(working)) - 1e-9
+    assert all(0 < part <= 1 for part in parts)
+    working = [part for part, own in zip(parts, loads, strict=True) if own]
+    assert not working or sum(working) == pytest.approx(1)
 
 
 async def test_a_gate_that_another_node_keeps_closed_is_closed_here(world: World) -> None:
     """A gate that another node closed is closed here, too, until that node reports it open, or has
     reported nothing for a while."""
     consumer = world.consumer(100)
-    tell(world, 1, SharedSubject(subject=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
+    await tell(world, {b"d": closed_until(world.now + 60 * SECOND)})
     await world.put("d", b"x")
     assert not await world.take(consumer)
-    tell(world, 2)
+    await tell(world)
     assert not await world.take(consumer)
-    tell(world, 3, SharedSubject(subject=b"d", opened=True))
+    await tell(world, {b"d": Tally(reset=1)})
     assert payloads(await world.take(consumer)) == [b"x"]
-    tell(world, 4, SharedSubject(subject=b"d\0t", parked_until_unix_ms=world.now + 60 * SECOND))
+    await tell(world, {b"d\0t": closed_until(world.now + 60 * SECOND)})
     await world.put("d", b"y", key="other")
     assert not await world.take(consumer)
     world.now += breakers.LINGER_MS + 1
-    tell(world, 5)
+    await tell(world)
     assert payloads(await world.take(consumer)) == [b"y"]
 
 
@@ -93,12 +90,11 @@ async def test_a_node_that_closed_a_gate_itself_probes_though_another_has_closed
     (run,) = await world.take(consumer)
     world.settle(run, OUTCOME_DOWN)
     until, _ = world.node.breakers.failed[b"d"]
-    tell(world, 1, SharedSubject(subject=b"d", parked_until_unix_ms=world.now + 60 * SECOND))
+    await tell(world, {b"d": closed_until(world.now + 60 * SECOND)})
     world.tick(until - world.now)
     (run,) = await world.take(consumer)
     world.settle(run, OUTCOME_ACK)
-    request = await world.node.reports.report()
-    assert [(s.subject, s.opened) for s in request.subjects] == [(b"d", True)]
+    assert await world.node.reports.tally() == {b"d": Tally(reset=1)}
 
 
 async def test_a_half_open_gate_without_a_probe_holds_up_no_other_node(world: World) -> None:
@@ -111,11 +107,7 @@ async def test_a_half_open_gate_without_a_probe_holds_up_no_other_node(world: Wo
     world.node.scheduler.unsubscribe(consumer)
 
     async def closed() -> bool:
-        report = await world.node.reports.report()
-        return any(
-            subject.subject == b"d" and subject.parked_until_unix_ms > world.now
-            for subject in report.subjects
-        )
+        return (await world.node.reports.tally()).get(b"d", Tally()).until_ms > world.now
 
     assert await closed()
     until, _ = world.node.breakers.failed[b"d"]
@@ -144,18 +136,6 @@ async def test_a_gate_handed_over_stays_closed_until_the_new_keeper_speaks(world
     shard.leader = leader
 
 
-async def test_old_news_is_no_news(world: World) -> None:
-    """A report is ignored if a newer one was faster, or if it comes from an unknown node or from
-    this node itself."""
-    closed = SharedSubject(subject=b"d", parked_until_unix_ms=world.now + 60 * SECOND)
-    tell(world, 5)
-    tell(world, 4, closed)
-    tell(world, 9, closed, node="stranger")
-    tell(world, 9, closed, node="n1")
-    await world.put("d", b"x")
-    assert payloads(await world.take(world.consumer(1))) == [b"x"]
-
-
 async def test_a_budget_counts_what_others_have_until_they_fall_silent(world: World) -> None:
     """A destination's budget counts what the other nodes hold, until they have reported nothing for
     a while. Nodes ask each other for the bytes of a tenant when they need them."""
@@ -165,21 +145,17 @@ async def test_a_budget_counts_what_others_have_until_they_fall_silent(world: Wo
             retention=Retention(bytes_max=1000), tenant_retention=Retention(bytes_max=500)
         ),
     )
-    tell(
-        world,
-        1,
-        SharedSubject(subject=b"d", message_bytes=950),
-        SharedSubject(subject=b"d\0t", message_bytes=350),
-    )
+    await tell(world, {b"d": Tally(950), b"d\0t": Tally(350)})
     with pytest.raises(Problem, match="950 bytes are stored"):
         await world.put("d", bytes(98))
-    world.now += peer_reports.FORGET_MS + 1
+    await tell(world)
+    world.now += storage_quotas.USAGE_MS + 1
     await world.put("d", bytes(98))
-    request = await world.node.reports.report()
-    assert list(request.asked) == [b"d\0t"]
-    assert [(s.subject, s.message_bytes) for s in request.subjects] == [(b"d", 100)]
-    answer = tell(world, 2, asked=(b"d\0t", b"d\0nobody", b"d"))
-    assert [(s.subject, s.message_bytes) for s in answer.subjects] == [(b"d\0t", 100)]
+    own = await world.node.reports.tally()
+    assert own[b"d\0t"] == Tally(asked=1) and own[b"d"].size == 100
+    await tell(world, dict.fromkeys((b"d\0t", b"d\0nobody"), Tally(asked=1)))
+    own = await world.node.reports.tally()
+    assert {subject: one.size for subject, one in own.items()} == {b"d": 100, b"d\0t": 100}
 
 
 async def test_an_old_message_stops_producers_of_its_tenant_only(world: World) -> None:
@@ -216,11 +192,9 @@ async def test_a_limit_is_divided_as_others_tell_their_demand(world: World) -> N
     for key in range(30):
         await world.put("d", b"x", key=str(key))
     world.consumer(0)
-    tell(world, 1, SharedSubject(subject=b"d", demand=30.0))
-    await world.node.reports.divide_limits()
+    await tell(world, {b"d": loaded(30)})
     assert world.node.scheduler.leases_limit(b"d") == 5
-    tell(world, 2, SharedSubject(subject=b"d", demand=270.0))
-    await world.node.reports.divide_limits()
+    await tell(world, {b"d": loaded(270)})
     assert world.node.scheduler.leases_limit(b"d") == 1
 
 
@@ -232,57 +206,15 @@ async def test_a_rate_is_for_all_nodes_together(world, others):
     for key in range(100):
         await world.put("d", b"x", key=str(key))
     consumer, leased = world.consumer(1000), 0
-    for number in range(1, 201):
-        (own,) = (await world.node.reports.report()).subjects
-        assert own.demand > 0
-        for node in ("n2", "n3")[:others]:
-            tell(world, number, own, node=node)
-        await world.node.reports.divide_limits()
+    for _ in range(200):
+        (own,) = (await world.node.reports.tally()).values()
+        assert own.offered_load > 0
+        await tell(world, {b"d": loaded(others * own.offered_load)})
         world.tick(10)
         for run in await world.take(consumer):
             leased += 1
             world.settle(run)
     assert leased == pytest.approx(50 / (1 + others), abs=2)
-
-
-async def test_a_node_without_news_says_so_once_a_second(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node without news reports once a second, so an idle cluster costs little. News is sent at
-    once, and so is the first report that there is none any more."""
-    monkeypatch.setattr(peer_reports, "SHARE_SECONDS", 0.001)
-    told: list[int] = []
-    rounds = asyncio.Semaphore(0)
-    report = world.node.reports.report
-
-    async def reported() -> ShareRequest:
-        rounds.release()
-        return await report()
-
-    async def tell_it(peer: str, request: ShareRequest) -> None:
-        told.append(len(request.subjects))
-
-    monkeypatch.setattr(world.node.reports, "report", reported)
-    monkeypatch.setattr(world.node.reports, "_send_to", tell_it)
-    running = asyncio.create_task(world.node.reports.run())
-
-    async def some_rounds() -> list[int]:
-        for _ in range(5):
-            await rounds.acquire()
-        seen, told[:] = told[:], []
-        return seen
-
-    assert await some_rounds() == [0, 0]  # to each of two nodes
-    world.now += 500
-    assert await some_rounds() == []
-    world.now += 600
-    assert await some_rounds() == [0, 0]
-    world.node.breakers._reset_ms = {b"d": world.now}
-    assert len(await some_rounds()) > 2
-    world.node.breakers._reset_ms = {}
-    await some_rounds()
-    assert await some_rounds() == []
-    running.cancel()
 
 
 async def test_leases_that_were_out_together_are_one_step_of_the_backoff(world: World) -> None:
@@ -315,17 +247,15 @@ async def test_a_probe_is_the_latest_message_of_a_tenant_that_has_not_failed(wor
 async def test_a_node_probes_for_itself_if_the_probes_of_another_keep_failing(world: World) -> None:
     """The other node may have only messages that are always refused. After a success, its gate no
     longer holds this node."""
-    consumer, closed = world.consumer(100), SharedSubject(subject=b"d\0t")
+    consumer = world.consumer(100)
     for number in range(1, 7):
-        closed.parked_until_unix_ms = world.now + SECOND + breakers.GRACE_MS
-        tell(world, number, closed)
+        await tell(world, {b"d\0t": closed_until(world.now + SECOND + breakers.GRACE_MS)})
         await world.put("d", b"x", key=str(number))
         assert not await world.take(consumer)
         world.tick(SECOND)
     (probe,) = await world.take(consumer)
     world.settle(probe, OUTCOME_ACK)
-    closed.parked_until_unix_ms += 60 * SECOND
-    tell(world, 7, closed)
+    await tell(world, {b"d\0t": closed_until(world.now + 60 * SECOND)})
     assert len(await world.take(consumer)) == 5
 
 
@@ -336,10 +266,9 @@ async def test_a_tenant_far_from_a_large_budget_is_asked_for_only_now_and_then(
     is asked for with every message, even after the others have forgotten it."""
 
     async def asked() -> list[bytes]:
-        return list((await world.node.reports.report()).asked)
+        return [subject for subject, one in (await world.node.reports.tally()).items() if one.asked]
 
     monkeypatch.setattr(storage_quotas, "SCATTERED_PROCESSES", 2)
-    object.__setattr__(world.node.context, "feature", lambda level: level <= features.LARGE)
     budget = storage_quotas.LARGE_QUOTA_BYTES
     object.__setattr__(world.node.context, "random", lambda: 0.5)
     world.know("d", policy=Policy(tenant_retention=Retention(bytes_max=budget)))
@@ -348,10 +277,11 @@ async def test_a_tenant_far_from_a_large_budget_is_asked_for_only_now_and_then(
     await world.put("d", bytes(budget // storage_quotas.QUESTIONS_PER_QUOTA))
     assert await asked() == [b"d\0t"]
 
-    tell(world, 1, SharedSubject(subject=b"d\0t", message_bytes=budget))
+    await tell(world, {b"d\0t": Tally(budget)})
     with pytest.raises(Problem, match="over its storage quota"):
         await world.put("d", bytes(1000))
     world.now += peer_reports.FORGET_MS + 1
+    await tell(world)
     assert not await asked()
     await world.put("d", bytes(1000))
     assert await asked() == [b"d\0t"]

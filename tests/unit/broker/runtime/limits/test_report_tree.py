@@ -7,7 +7,6 @@ import random
 from types import SimpleNamespace
 
 import pytest
-from spillway.broker.core import features
 from spillway.broker.core.scheduler import tallies
 from spillway.broker.core.scheduler.limit_parts import pooled_part, weight_of
 from spillway.broker.core.scheduler.tallies import Tally
@@ -41,7 +40,7 @@ class Tree:
     def __init__(self, nodes: int, each: int) -> None:
         names = [f"n{number}" for number in range(nodes)]
         self.now, self.calls, self.hubs = 100.0, 0, dict.fromkeys(names, "n1")
-        self.names, self.each, self.level = names, each, features.LEVEL_MAX
+        self.names, self.each = names, each
         self.requests: list[PoolRequest] = []
         # Returns what a call loses: its "request", its "response", or nothing.
         self.loss = lambda: ""
@@ -54,7 +53,6 @@ class Tree:
         context = SimpleNamespace(
             clock=SimpleNamespace(monotonic=lambda: self.now),
             now_ms=lambda: int(self.now * 1000),
-            feature=lambda level: level <= self.level,
             instruments=SimpleNamespace(meters=None),
         )
         self.pools[process_id(node, number)] = report_tree.ReportTree(
@@ -167,20 +165,6 @@ async def test_calls_carry_only_changes_and_now_and_then_the_whole_list() -> Non
     tree.requests.clear()
     await tree.rounds(int(report_changes.WHOLE_SECONDS), own)
     assert sum(not request.follows for request in tree.requests) == 2 * (len(own) - 1)
-
-
-async def test_calls_carry_whole_lists_while_the_cluster_may_have_older_nodes() -> None:
-    """Those send no numbers, and would take changes for all that there is."""
-    tree = Tree(3, 1)
-    tree.level = features.REPORT_CHANGES - 1
-    own = {name: closed_gates(name) for name in ("n0", "n1")}
-    for until_ms in range(10, 15):
-        older = {b"d": Tally(tripped=1, until_ms=until_ms)}
-        tree.pools["n1"].receive(PoolRequest(process_id="n2", tallies=tallies.encode(older)))
-        known = await tree.rounds(1, own)
-    assert known["n1"] == own["n0"] | older
-    assert not any(request.follows for request in tree.requests)
-    assert all(len(tallies.decode(request.tallies)) >= 100 for request in tree.requests)
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -12,7 +12,6 @@ import grpc
 import msgspec
 import pytest
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.errors import NotFound, RequestError, Unavailable
 from spillway.broker.runtime.cpu.idle_timer import IdleTimer
 from spillway.broker.runtime.membership import balance, placement
@@ -146,7 +145,6 @@ def test_nobody_joins_whom_it_cannot_reach() -> None:
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
     world = World(tmp_path)
-    world.node.meta.directory.level = features.MEMBERS
     yield world
     world.store.close()
 
@@ -422,7 +420,6 @@ class Parts:
     ) -> None:
         self.now = 0.0
         self.directory = directory = d.Directory()
-        directory.level = features.MEMBERS
         directory.identity = d.Identity("0123456789abcdef", 1)
         directory.members = {
             n: d.Member(n, 1, "p:1", "c:1", leaving=leaving) for n, leaving in members.items()
@@ -434,7 +431,6 @@ class Parts:
         self.meta: Any = SimpleNamespace(
             directory=directory,
             leading=0 in host.groups,
-            feature=lambda level: directory.level >= level,
         )
         self.shards = Shards(lambda number: None)
         self.shards.update(
@@ -613,7 +609,7 @@ def asking(monkeypatch: pytest.MonkeyPatch, **parts: Any) -> tuple[Balance, list
     )
     joining: Any = SimpleNamespace(introduce=asks("introduce"), let_go=asks("let_go"))
     placed: Any = SimpleNamespace(end_replicas=asks("end_replicas"), admitting=False)
-    meta: Any = SimpleNamespace(leading=True, feature=lambda level: True)
+    meta: Any = SimpleNamespace(leading=True)
     unused: Any = None
     of = Balance(
         context,

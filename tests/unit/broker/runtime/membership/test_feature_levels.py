@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from spillway.broker.core import directory as d
-from spillway.broker.core.features import AUTO_CONCURRENCY, LEVEL_MAX, MEMBERS, TARGETS, Range
+from spillway.broker.core.features import BASELINE, LEVEL_MAX, Range
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.membership.feature_levels import Levels
@@ -19,6 +19,8 @@ from spillway.cluster.errors import StoreRefused
 from spillway.cluster.machine import Role
 
 from tests.golden import golden
+from tests.unit.broker.node_world import World, payloads
+from tests.unit.broker.several_nodes import finish
 
 
 class Rows:
@@ -97,57 +99,29 @@ async def test_a_level_that_is_not_known_ends_the_node() -> None:
     assert rows.rows == {} and rows.events == []
 
 
-async def test_nothing_of_a_level_is_proposed_below_it() -> None:
-    """Changes that need a level are refused below it, whoever asks for them. This is checked last,
-    where the entry would be written."""
-    runtime = meta(Rows())
-    member = d.Member("n4", 0, "p:1", "c:1")
-    for change in (
-        runtime.put_member(member, True, False),
-        runtime.drop_member("n4"),
-        runtime.place_shards({1: ["n1"]}),
-    ):
-        with pytest.raises(Unavailable, match=f"level 1, .* needs {MEMBERS}", check=golden):
-            await change
-    assert runtime.collect() is None
+async def test_nothing_is_proposed_until_old_data_has_been_raised(tmp_path) -> None:
+    """Its old version can therefore still open it. Records that came meanwhile are then stored."""
+    world = World(tmp_path)
+    runtime = world.node.meta
+    runtime.level_min = runtime.directory.level = BASELINE - 1
+    world.know("d")
+    world.host.lead()
+    with pytest.raises(Unavailable, match=f"level {BASELINE - 1}, .* {BASELINE}", check=golden):
+        await runtime.put(d.destination("a", Policy()), True, True, 0)
+    putting = asyncio.create_task(world.put("d", b"x"))
+    for _ in range(5):
+        await asyncio.sleep(0)
+        world.tick(100)
+    assert not any(world.host.indexes.values())
 
-
-@pytest.mark.parametrize("fields", [{"statuses": {"404": 5}}, {"content_type": "a/b"}])
-async def test_what_older_nodes_would_drop_of_a_destination_waits_for_them(
-    fields: dict[str, Any],
-) -> None:
-    """Fields of a destination that older nodes would drop wait until every node knows them.
-    Everything else can be changed meanwhile."""
-    runtime = meta(Rows())
-    with pytest.raises(Unavailable, match=f"level 1, .* needs {TARGETS}", check=golden):
-        await runtime.put(
-            d.destination("a", Policy(), d.HttpTarget("http://a/", **fields)), True, True, 0
-        )
-    assert runtime.collect() is None
-    runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/")))
-    await raised(runtime, TARGETS)
-    runtime.check_level(d.destination("a", Policy(), d.HttpTarget("http://a/", **fields)))
-
-
-async def test_auto_concurrency_waits_for_older_nodes() -> None:
-    """An older node would read "auto" as a limit of 0, so it waits for its level. A larger number
-    does not."""
-    runtime, auto = (
-        meta(Rows()),
-        d.destination("a", Policy(), d.HttpTarget("http://a/", concurrency_max=0)),
-    )
-    await raised(runtime, TARGETS)
-    runtime.check_level(
-        d.destination("a", Policy(), d.HttpTarget("http://a/", concurrency_max=8192))
-    )
-    with pytest.raises(Unavailable, match=f"this needs {AUTO_CONCURRENCY}: upgrade every node"):
-        runtime.check_level(auto)
-    await raised(runtime, AUTO_CONCURRENCY)
-    runtime.check_level(auto)
+    await finish(world, runtime.raise_level(BASELINE))
+    await putting
+    assert payloads(await world.take(world.consumer(1))) == [b"x"]
+    world.store.close()
 
 
 def levels(
-    peers: dict[str, Range | None], members: dict[str, int] | None = None, level: int = 1
+    peers: dict[str, Range | None], members: dict[str, int] | None = None, level: int = BASELINE
 ) -> tuple[Levels, list[int]]:
     """Returns a leader n1 that knows the newest level, and the list of levels that it asks for.
     `peers` gives the levels of the other nodes, None without a connection. `members` says which
@@ -182,7 +156,7 @@ class Nodes(list[str]):
     own = SimpleNamespace(node_id="n1")
 
 
-OLD, NEW = Range(0, 0), Range(1, LEVEL_MAX)
+OLD, NEW = Range(1, BASELINE), Range(1, LEVEL_MAX)
 
 
 @pytest.mark.parametrize(
@@ -213,19 +187,3 @@ async def test_a_level_is_raised_once() -> None:
     leader, asked = levels({"n2": OLD}, level=LEVEL_MAX)
     await leader.raise_level()
     assert asked == []
-
-
-@pytest.mark.parametrize(
-    ("peers", "says"),
-    [({"n2": OLD, "n3": None}, "waiting for n2 .*, n3 "), ({"n2": NEW}, "about to be raised")],
-)
-def test_who_changes_the_nodes_too_early_is_told_what_it_waits_for(
-    peers: dict[str, Range | None], says: str
-) -> None:
-    """Until the cluster has the level that it needs for nodes to join or leave, such changes are
-    refused, and the error says which nodes to upgrade."""
-    with pytest.raises(
-        Unavailable, match=f"level 1, .* from level {MEMBERS}: .*{says}", check=golden
-    ):
-        levels(peers)[0].require_members()
-    levels(peers, level=MEMBERS)[0].require_members()

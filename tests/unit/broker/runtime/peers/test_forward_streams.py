@@ -24,6 +24,10 @@ from spillway.broker.runtime.requests.lease_buffers import LeaseBuffer
 from spillway.broker.serving import queue_service
 from spillway.contract import in_flight as answers
 from spillway.peer.v1.forward_service_pb2 import Parcel
+from spillway.peer.v1.forward_service_pb2_grpc import (
+    ForwardServiceServicer,
+    add_ForwardServiceServicer_to_server,
+)
 from spillway.v1.cluster_service_pb2 import GetNodeStatusRequest, GetNodeStatusResponse
 from spillway.v1.cluster_service_pb2_grpc import (
     ClusterServiceServicer,
@@ -67,19 +71,19 @@ async def test_what_is_sent_over_a_closed_link_fails() -> None:
 
 
 class Answers:
-    """A stream to another node that gives one answer for each request, and then ends."""
+    """A stream to another node that answers each parcel with a parcel, and then ends."""
 
-    def __init__(self, *answers: bytes) -> None:
-        self._answers = list(answers)
+    def __init__(self, *answers: list[bytes]) -> None:
+        self._answers = [Parcel(items=items).SerializeToString() for items in answers]
         self._asked = asyncio.Semaphore(0)
-        self.written: list[bytes] = []
+        self.written: list[list[bytes]] = []
 
     def __call__(self) -> Answers:
         return self
 
     async def write(self, request: bytes) -> None:
         """See grpc.aio."""
-        self.written.append(request)
+        self.written.append(list(Parcel.FromString(request).items))
         self._asked.release()
 
     async def read(self) -> Any:
@@ -126,7 +130,7 @@ GOOD = ProduceResponse(sequences=[7, 8]).SerializeToString()
 async def test_work_that_was_answered_with_something_else_is_failed(spoilt: bytes) -> None:
     """If an answer does not fit its request, the outcome of that request is unknown, and so is that
     of all later ones. All of them fail, and none waits for ever."""
-    sending = stream(Answers(GOOD, spoilt, GOOD))
+    sending = stream(Answers([GOOD, spoilt, GOOD]))
     batches = [batch(2) for _ in range(3)]
     for one in batches:
         sending.send(b"", _Records(NOWHERE, 1, one))
@@ -139,7 +143,7 @@ async def test_work_that_was_answered_with_something_else_is_failed(spoilt: byte
 
 async def test_an_answer_that_nobody_asked_for_ends_the_stream() -> None:
     """An answer without a request ends the stream, as it cannot be assigned to anything."""
-    answers = Answers(GOOD, GOOD)
+    answers = Answers([GOOD], [GOOD])
     sending = stream(answers)
     one, other = batch(2), batch(2)
     sending.send(b"", _Records(NOWHERE, 1, one))
@@ -152,40 +156,26 @@ async def test_an_answer_that_nobody_asked_for_ends_the_stream() -> None:
     assert other.call.errors
 
 
-async def test_requests_travel_in_parcels_once_all_nodes_take_them() -> None:
-    """What waits goes in one message, but only after the older call has all its responses, so
-    nothing is overtaken."""
+async def test_a_new_channel_is_used_once_the_old_one_has_all_its_responses() -> None:
+    """So nothing is overtaken. What waits meanwhile goes in one parcel."""
     other = ProduceResponse(sequences=[9, 10]).SerializeToString()
-    calls = {
-        "/spillway.v1.QueueService/Produce": Answers(GOOD),
-        "/spillway.peer.v1.ForwardService/Produce": Answers(
-            Parcel(items=[other, GOOD]).SerializeToString()
-        ),
-    }
-    single, packed = calls.values()
-    node, batches = Node(), [batch(2) for _ in range(3)]
-    sending = OrderedStream(
-        SimpleNamespace(node_id="n2", channel=SimpleNamespace(stream_stream=calls.get)),
-        "Produce",
-        node,
-    )
+    old, new = Answers([GOOD]), Answers([other, GOOD])
+    sending, batches = stream(old), [batch(2) for _ in range(3)]
 
     async def write(request: bytes) -> None:
-        node.parcels = True
+        sending._link.channel = SimpleNamespace(stream_stream=lambda method: new)
         sending.send(b"second", _Records(NOWHERE, 1, batches[1]))
         sending.send(b"third", _Records(NOWHERE, 1, batches[2]))
         for _ in range(10):
             await asyncio.sleep(0)
-        assert not packed.written
-        await Answers.write(single, request)
+        assert not new.written
+        await Answers.write(old, request)
 
-    single.write = write
+    old.write = write
     sending.send(b"first", _Records(NOWHERE, 1, batches[0]))
     await asyncio.wait_for(asyncio.gather(*(one.call.done for one in batches)), 5)
     sending.stop()
-    assert single.written == [b"first"] and packed.written == [
-        Parcel(items=[b"second", b"third"]).SerializeToString()
-    ]
+    assert old.written == [[b"first"]] and new.written == [[b"second", b"third"]]
     assert [one.call.results for one in batches] == [[7, 8], [9, 10], [7, 8]]
 
 
@@ -209,7 +199,6 @@ async def test_a_response_does_not_wait_for_those_of_other_clients(tmp_path) -> 
     )
     call = SimpleNamespace(write=requests.put, read=responses.get, cancel=lambda: None)
     node, answered = Node(), []
-    node.parcels = True
     sending = OrderedStream(
         SimpleNamespace(
             node_id="n2", channel=SimpleNamespace(stream_stream=lambda _: lambda: call)
@@ -260,7 +249,7 @@ async def test_a_large_forwarded_record_does_not_hold_up_those_behind_it(tmp_pat
     world.store.close()
 
 
-class Leader(QueueServiceServicer, ClusterServiceServicer):
+class Leader(QueueServiceServicer, ForwardServiceServicer, ClusterServiceServicer):
     """Another node, over a real connection."""
 
     def __init__(self, port: int = 0) -> None:
@@ -270,6 +259,7 @@ class Leader(QueueServiceServicer, ClusterServiceServicer):
         self.asked = asyncio.Event()
         self.server = grpc.aio.server()
         add_QueueServiceServicer_to_server(self, self.server)
+        add_ForwardServiceServicer_to_server(self, self.server)
         add_ClusterServiceServicer_to_server(self, self.server)
         self.address = f"127.0.0.1:{self.server.add_insecure_port(f'127.0.0.1:{port}')}"
 
@@ -280,12 +270,14 @@ class Leader(QueueServiceServicer, ClusterServiceServicer):
         self.leased.set()
         await asyncio.Event().wait()
 
-    async def Produce(self, request_iterator: Any, context: Any) -> AsyncIterator[ProduceResponse]:  # type: ignore[override]
+    async def Produce(self, request_iterator: Any, context: Any) -> AsyncIterator[Parcel]:  # type: ignore[override]
         """Stores everything once the test says so."""
-        async for request in request_iterator:
+        async for parcel in request_iterator:
             self.asked.set()
             await self.answer.wait()
-            yield ProduceResponse(sequences=[7] * len(request.records))
+            for request in map(ProduceRequest.FromString, parcel.items):
+                response = ProduceResponse(sequences=[7] * len(request.records))
+                yield Parcel(items=[response.SerializeToString()])
 
     async def GetNodeStatus(self, request: Any, context: Any) -> GetNodeStatusResponse:  # type: ignore[override]
         """Answers once the test says so."""
@@ -322,11 +314,10 @@ class Node:
         self.leader: dict[int, str] = {}
         self.touch = True
         self.looks = 0  # at `touch`
-        self.parcels = False
         self.settings_revisions: dict[str, dict[int, int]] = {}
         self.forwarding_pause = lambda: 0.0
         self.on_settings_revisions = self.settings_revisions.__setitem__
-        self.links = Links(self.members, self.in_touch, self.leader_of, self.takes_parcels)
+        self.links = Links(self.members, self.in_touch, self.leader_of)
         shards = Shards(lambda number: None)
         leaders = Leaders(self.members, self, shards, None)  # type: ignore[arg-type]
         leaders.of = self.leader_of  # type: ignore[method-assign]
@@ -347,10 +338,6 @@ class Node:
     def leader_of(self, shard: int) -> str | None:
         """See Leaders."""
         return self.leader.get(shard, "n2")
-
-    def takes_parcels(self) -> bool:
-        """See Standing."""
-        return self.parcels
 
     async def status(self, node_id: str) -> GetNodeStatusResponse | None:
         """Returns what another node says about itself."""
@@ -563,6 +550,8 @@ async def test_what_was_not_sent_to_a_node_that_hangs_goes_on(
     first, second, third = batch(2), batch(2), batch(2)
     for shard, sent in ((1, first), (2, second), (2, third)):
         node.reroute.produce(shard, sent)
+        for _ in range(10):  # so that each has a parcel of its own
+            await asyncio.sleep(0)
     node.leader[2] = "n3"
     await asyncio.wait_for(asyncio.gather(*(sent.call.done for sent in (first, second, third))), 30)
     for lost in (first, second):

@@ -6,7 +6,6 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
-from spillway.broker.core.features import LEVEL_MAX
 from spillway.broker.runtime.peers.tenant_cache import CONFIRMED_SECONDS
 from spillway.cluster.machine import Role
 from spillway.contract.hashing import shard_of_tenant
@@ -26,7 +25,6 @@ STRANGER, NEWCOMER, *_ = (
 async def follower(tmp_path):
     """Provides a node that has the settings of the tenant "t", and no longer leads."""
     world = World(tmp_path)
-    world.node.meta.directory.level = LEVEL_MAX
     world.host.lead()
     await world.admin("CreateDestination", CreateDestinationRequest(destination={"name": "d"}))
     await world.set_tenant(disabled=True)

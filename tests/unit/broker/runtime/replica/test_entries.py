@@ -12,7 +12,6 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.admission.accounts import QUIET_SECONDS, SWEEP_SECONDS
 from spillway.broker.core.entry import decode_entry
-from spillway.broker.core.features import PRODUCERS
 from spillway.broker.core.policy import Limit, Policy
 from spillway.broker.runtime.leasing.pacing import LONG_TURN, TURN_BYTES, RecordPacer
 from spillway.broker.runtime.requests.calls import Call, RecordBatch
@@ -147,7 +146,6 @@ async def test_a_repetition_over_another_stream_is_not_counted(world: World) -> 
     """A producer with an id of its own choice has another name after a reconnect. What it repeats
     under that name is no second message."""
     consumer = world.consumer(10)
-    world.node.meta.level_min = PRODUCERS
     old, new = (Origins(current(), 2) for _ in range(2))
 
     def send(stream: int, origins: Origins, *records: ProduceRecord) -> None:

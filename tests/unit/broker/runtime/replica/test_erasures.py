@@ -58,14 +58,14 @@ def block(log, digest=ADA):
     take(log, x.Block(b"t", [x.Order(digest, 5, False)]))
 
 
-def screened(pending, names, body=b"", version=e.VERSION_OF_DROPS, producer="", **fields):
+def screened(pending, names, body=b"", producer="", **fields):
     """Returns the batch and its part of the entry."""
     batch = RecordBatch(None, producer, 0)
     batch.names, batch.bodies = list(names), [body] * len(names)
     for name, value in fields.items():
         setattr(batch, name, value)
     enqueue = e.Enqueue(producer, 0, batch.names, batch.bodies, None, batch.options)
-    pending.screen(e.HeadsEntry(version, NOW, [enqueue]), [batch])
+    pending.screen(e.HeadsEntry(e.VERSION, NOW, [enqueue]), [batch])
     return batch, enqueue
 
 
@@ -85,14 +85,12 @@ def attempts_left(pending, *attempts: Attempt, subject=b"d\0t") -> list[Attempt]
     return list(map(Attempt.FromString, results[0]))
 
 
-@pytest.mark.parametrize(("version", "tenant"), [(5, b""), (6, b"\0t")])
-def test_a_blocked_record_leaves_a_placeholder_and_its_batch_stays_whole(
-    log, pending, version, tenant
-):
+def test_a_blocked_record_leaves_a_placeholder_and_its_batch_stays_whole(log, pending):
+    tenant = b"\0t"
     block(log)
     option, names = e.Option(1, 2, b"id", 3), [QUEUE, OTHER, QUEUE]
     options = {0: option, 1: option}
-    batch, enqueue = screened(pending, names, b"x", version, options=options, route_targets={2: ()})
+    batch, enqueue = screened(pending, names, b"x", options=options, route_targets={2: ()})
     assert enqueue.queues == [b"\3d" + tenant, OTHER, b"\3" + INTERNAL_DESTINATION + tenant]
     assert enqueue.bodies == [b"", b"x", b""]
     assert enqueue.options == {0: NO_OPTION, 1: option, 2: NO_OPTION}

@@ -47,22 +47,6 @@ async def test_skipped_messages_count_as_discarded_and_only_once(leader):
     assert (hour.delivered, hour.discarded, hour.failed) == (1, 3, 0)
 
 
-async def test_a_leader_that_has_yet_to_learn_the_level_counts_all_the_same(leader):
-    """After its disk was wiped, a node may catch up with a shard sooner than with the meta
-    group."""
-    _, run = await run_of(leader, b"1")
-    directory = leader.node.meta.directory
-    level, directory.level = directory.level, 1
-    leader.settle(run, OUTCOME_ACK)
-    directory.level = level
-    (hour,) = (
-        await leader.admin(
-            "ListDeliveryCounts", ListDeliveryCountsRequest(destination="d", tenant="t")
-        )
-    ).counts
-    assert hour.delivered == 1
-
-
 @pytest.mark.parametrize("position", [0, 1])
 async def test_a_skip_that_waits_for_its_node_to_be_elected_stays_a_skip(leader, position):
     _, run = await run_of(leader, b"1", b"2", b"3")
@@ -183,11 +167,3 @@ async def test_a_replay_brings_back_what_was_skipped(leader):
     leader.settle(run, OUTCOME_SKIP)
     await leader.admin("ReplayMessages", ReplayMessagesRequest(destination="d"))
     assert payloads(await leader.drain(consumer)) == [b"1", b"2"]
-
-
-async def test_below_its_feature_level_a_skip_is_written_as_an_acknowledgement(leader):
-    """An older replica would take the entry for corrupt."""
-    leader.node.meta.directory.level = 4
-    _, run = await run_of(leader, b"1")
-    assert not leader.settle(run, OUTCOME_SKIP).errors
-    assert (leader.totals("d").acked, leader.totals("d").discarded) == (1, 0)

@@ -7,7 +7,6 @@ from types import SimpleNamespace
 import pytest
 from spillway.broker.core import entry as e
 from spillway.broker.core import erasure as x
-from spillway.broker.core import features
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.policy import Policy
 from spillway.broker.core.shard.metering import KINDS, STORED_BYTES
@@ -30,10 +29,9 @@ def log():
     return made
 
 
-def source_for(log: Log, level: int = features.LEVEL_MAX) -> UsageNotes:
+def source_for(log: Log) -> UsageNotes:
     """Only "d" has additional endpoints. The names of other destinations say what they are."""
     context = SimpleNamespace(
-        feature=lambda needed: level >= needed,
         policy=lambda destination: Policy(tenant_endpoints_max=2 * (destination == b"d")),
         is_warehouse=lambda name: name.startswith("warehouse"),
         is_overflow=lambda name: name == "overflow",
@@ -42,8 +40,8 @@ def source_for(log: Log, level: int = features.LEVEL_MAX) -> UsageNotes:
     return UsageNotes(log.shard, context)
 
 
-def notes_of(source: UsageNotes, version=e.VERSION_OF_DROPS, **operations) -> e.Notes | None:
-    entry = e.HeadsEntry(version, NOW, **operations)
+def notes_of(source: UsageNotes, **operations) -> e.Notes | None:
+    entry = e.HeadsEntry(e.VERSION, NOW, **operations)
 
     def notes():
         entry.notes = entry.notes or e.Notes([], [], [])
@@ -70,7 +68,7 @@ def test_storage_is_measured_in_parts_which_the_next_leader_continues(log, monke
     assert not source.sweep(start_ms - 1) and source.urgency() == NONE
     assert notes_of(source) is None
     while source.sweep(start_ms + len(samples) * HOUR_MS):
-        assert source.urgency() == NEXT_ROUND and notes_of(source, version=5) is None
+        assert source.urgency() == NEXT_ROUND
         samples.append((notes := notes_of(source)).storage)
         log.apply(notes=notes, now=start_ms)
         log.checkpoint()
@@ -87,14 +85,13 @@ def test_storage_is_measured_in_parts_which_the_next_leader_continues(log, monke
     assert not source.sweep(start_ms + 1) and not source_for(log).sweep(start_ms + 1)
 
 
-def test_nothing_is_measured_in_an_empty_shard_or_before_the_feature_level(log):
+def test_nothing_is_measured_in_an_empty_shard(log):
     log.apply()
     source = source_for(log)
     assert not source.sweep(NOW + HOUR_MS)
     fill(log, b"d\0a")
     assert not source.sweep(NOW + HOUR_MS)
-    assert not source_for(log, features.USAGE - 1).sweep(NOW + HOUR_MS)
-    assert source_for(log, features.USAGE).sweep(NOW + HOUR_MS)
+    assert source_for(log).sweep(NOW + HOUR_MS)
 
 
 def test_a_measurement_that_the_shard_has_completed_meanwhile_is_not_repeated(log):
@@ -123,7 +120,6 @@ def test_settlements_are_noted_as_those_of_endpoints_warehouses_or_nobody(log):
     settles = [e.Settle(log.grant(1, one + b"\0k"), 1, 0, e.ACK, 0, "") for one in subjects]
     settles.append(e.Settle(1, 1, 0, e.ACK, 0, ""))
     endpoints = e.Notes([], [], [], with_endpoints=[b"d"])
-    assert notes_of(source_for(log, features.SYNCS - 1), settles=settles) == endpoints
     endpoints.warehouses, endpoints.unbilled = [b"warehouse"], [b"notified\0a", b"overflow\0a"]
     assert notes_of(source_for(log), settles=settles) == endpoints
     assert notes_of(source_for(log), settles=settles[-2:]) is None

@@ -82,9 +82,6 @@ async def test_what_is_refused(leader: World) -> None:
         await leader.admin(
             "ListAttempts", ListAttemptsRequest(destination="d", tenant="t", all_tenants=True)
         )
-    leader.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="feature level 4"):
-        await leader.admin("ListAttempts", ALL)
 
 
 def test_few_destinations_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:

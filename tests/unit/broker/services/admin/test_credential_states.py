@@ -127,21 +127,6 @@ async def test_a_wrong_swap_is_refused(leader, fields, why):
         )
 
 
-async def test_nothing_of_the_new_grants_is_stored_at_level_4(leader, monkeypatch):
-    monkeypatch.setattr(leader.node.meta.directory, "level", 4)
-    request = SwapLoginStateRequest(
-        destination="d", expected_sha256=hashlib.sha256().digest(), state=b"state"
-    )
-    assert (await leader.admin("SwapLoginState", request)).unsupported and stored(
-        leader, b"d"
-    ) == b""
-    for change in (leader.change, leader.set_tenant):
-        with pytest.raises(Refused, match="level"):
-            await change(
-                http={"url": "https://api.example/", "oauth2": {**LOGIN, "refresh_token": "first"}}
-            )
-
-
 @pytest.mark.parametrize("login", [{**LOGIN, "refresh_token": "${key}"}, JWT])
 async def test_older_dispatchers_send_nothing_for_the_new_grants(leader, login):
     http = {"url": "https://api.example/", "oauth2": login, "secrets": {"key": "file:key"}}

@@ -297,16 +297,12 @@ async def test_no_tenant_chooses_the_host_of_a_relay(leader, http):
         await lend(leader, relay=True, **http)
 
 
-async def test_a_relay_needs_its_feature_level(leader):
+async def test_a_relay_is_guarded(leader):
     """An older dispatcher would blame tenants, so it is told to send nothing."""
     await lend(leader, relay=True)
     read = await leader.admin("GetDestination", pb.GetDestinationRequest(name="d"))
     assert read.destination.http.relay
     assert read.destination.http.secrets["(needs 0.8.0)"].endswith("RELAY")
-    await lend(leader)
-    leader.node.meta.directory.level = 7
-    with pytest.raises(Refused, match=r"http\.relay: .* this needs 8"):
-        await lend(leader, relay=True)
 
 
 async def test_a_customer_runs_its_integration(leader):
@@ -420,7 +416,7 @@ def test_a_customer_switches_on_what_a_policy_has_disabled():
     item = TenantEdit("tenant", make_destination("d", Policy()), pb.Tenant(name="t"))
     for mask in "disabled", "*":
         new = stored_settings(
-            Sealer("", None, AwsRoles(None)),
+            Sealer("", AwsRoles(None)),
             item,
             pb.PatchTenantsRequest(as_customer=True, remove=["disabled"]),
             parse_mask([mask]),
@@ -540,6 +536,3 @@ async def test_a_customer_describes_an_endpoint_whoever_chose_its_url(leader):
 
     with pytest.raises(Refused, match=r"http\.description: has more than 1024 bytes"):
         await patch(leader, http={"description": "ü" * 513})
-    leader.node.meta.directory.level = 7
-    with pytest.raises(Refused, match=r"UNAVAILABLE.*needs 8"):
-        await patch(leader, http={"description": "Orders"})

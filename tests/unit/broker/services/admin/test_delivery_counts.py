@@ -33,7 +33,6 @@ async def test_pages_have_each_tenant_once_and_whole(
 ) -> None:
     """Shards know different tenants, and end their parts at different ones. Times select whole
     hours, and old hours are gone."""
-    leader.node.meta.directory.level = 5
     monkeypatch.setattr(counts, "ROWS_MAX", 3)
     consumer, first = leader.consumer(10_000), leader.now // HOUR_MS
     for _ in range(2):
@@ -60,10 +59,5 @@ async def test_pages_have_each_tenant_once_and_whole(
 
 
 async def test_what_cannot_be_answered(leader: World) -> None:
-    """Below feature level 5 nothing is counted, and the call says so instead of returning
-    nothing."""
-    leader.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="feature level 4"):
-        await listed(leader)
     with pytest.raises(Refused, match="end_time"):
         await listed(leader, start_time={"seconds": 5}, end_time={"seconds": 5})

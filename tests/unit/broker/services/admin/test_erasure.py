@@ -389,14 +389,6 @@ async def test_no_answer_slips_in_between_the_steps(world):
     assert set(await answers(world)) == {(2, REDACTED)}
 
 
-async def test_older_replicas_lose_the_attempts_of_batches(world):
-    world.node.meta.directory.level = world.node.meta.level_min = 5
-    for messages in (1, 2):
-        await answered(world, messages)
-    await erase(world, ADA)
-    assert [messages for messages, _ in await answers(world)] == [1]
-
-
 async def fail_all(world, outcome, reason):
     for run in await world.take(consumer := world.consumer(10)):
         world.settle(run, outcome, 0, reason=reason, delay={"seconds": 600})
@@ -710,12 +702,6 @@ async def test_a_bad_request_erases_nothing(world, fields, why, monkeypatch):
     with pytest.raises(Refused, match=why):
         await world.admin("Erase", pb.EraseRequest(tenant="t", **fields))
     assert (await state_of(world, "a")).state == pb.ERASURE_STATE_UNSPECIFIED
-
-
-async def test_an_erasure_needs_all_nodes_to_know_it(world):
-    world.node.meta.directory.level = world.node.meta.level_min = 4
-    with pytest.raises(Refused, match=r"UNAVAILABLE.*upgrade every node"):
-        await erase(world, ADA)
 
 
 @pytest.mark.parametrize("saved", [False, True])

@@ -176,9 +176,6 @@ async def test_what_cannot_be_answered(hub):
     }.items():
         with pytest.raises(Refused, match=field):
             await used(hub, **request)
-    hub.node.meta.directory.level = 6
-    with pytest.raises(Refused, match="feature level 6"):
-        await used(hub)
 
 
 @pytest.mark.parametrize("destination", ["s", "plain"])

@@ -100,16 +100,6 @@ async def test_neither_stands_in_for_a_tenants_url(leader):
     assert not await leader.take(leader.consumer(100))
 
 
-@OWNERS
-@pytest.mark.parametrize(
-    "http", [MAPPED, VALUE, {"secrets": {"key": "file:key"}, "batch": {"wrapper": WRAPPER}}]
-)
-async def test_they_wait_for_their_feature_level(leader, tenant, http):
-    leader.node.meta.directory.level = LEVEL - 1
-    with pytest.raises(Refused, match=f"UNAVAILABLE: .*this needs {LEVEL}"):
-        await put(leader, None if "batch" in http else tenant, {"url": URL, **http})
-
-
 @pytest.mark.parametrize(
     "batch",
     [
@@ -129,56 +119,11 @@ async def test_they_wait_for_their_feature_level(leader, tenant, http):
         },
     ],
 )
-async def test_a_batch_has_the_whole_language_from_its_feature_level_on(leader, batch):
-    leader.node.meta.directory.level = 5
-    await put(
-        leader,
-        None,
-        {
-            "url": URL,
-            "batch": {
-                "failed": "has(body.a) ? body.a : []",
-                "failed_item": "item.a.matches(item.b)",
-            },
-        },
-    )
-    with pytest.raises(Refused, match=r"UNAVAILABLE: .*batch.failed.*this needs 6"):
-        await put(leader, None, {"url": URL, "batch": batch})
-    leader.node.meta.directory.level = 6
+async def test_a_batch_has_the_whole_language(leader, batch):
     await put(leader, None, {"url": URL, "batch": batch})
 
 
-async def test_a_filter_has_the_whole_language_from_its_feature_level_on(leader):
-    text = 'headers.?kind.orValue("") == "order"'
-    offer = {"source": "s", "targets": [{"destination": "d", "by_subscription": True}]}
-    await leader.admin("CreateRoute", pb.CreateRouteRequest(route=offer))
-    for call, request in (
-        (
-            "CreateRoute",
-            pb.CreateRouteRequest(
-                route={"source": "other", "targets": [{"destination": "d", "filter": text}]}
-            ),
-        ),
-        (
-            "PatchTenants",
-            pb.PatchTenantsRequest(
-                destination="s", tenants=[{"name": "t", "subscriptions": {"d": {"filter": text}}}]
-            ),
-        ),
-    ):
-        leader.node.meta.directory.level = 5
-        with pytest.raises(Refused, match=r"UNAVAILABLE: .*filter: .*this needs 6"):
-            await leader.admin(call, request)
-        leader.node.meta.directory.level = 6
-        await leader.admin(call, request)
-
-
-@OWNERS
-async def test_new_variables_wait_for_their_feature_level(leader, tenant):
-    leader.node.meta.directory.level = 5
-    await put(leader, tenant, {"url": URL, "mapping": {"body": "cel.bind(now, 1, now)"}})
-    with pytest.raises(Refused, match=r"UNAVAILABLE: .*this needs 6"):
-        await put(leader, tenant, {"url": URL, "mapping": {"body": "millis(now)"}})
+def test_a_new_variable_is_guarded_as_its_mapping():
     # Or the next change would seem to drop a field.
     assert guarded_fields(Endpoint(mapping={"body": "millis(now)"})) == ["mapping"]
 

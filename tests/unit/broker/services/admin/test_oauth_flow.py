@@ -390,16 +390,6 @@ async def test_without_a_new_dispatcher_only_a_first_code_is_stored(flow):
     assert (await flow.post()).status == 204 and flow.server.grants == ["authorization_code"]
 
 
-async def test_below_level_7_a_code_is_stored_as_older_nodes_expect(flow):
-    flow.world.node.meta.directory.level = 6
-    await flow.connect()
-    assert (
-        not (await stored(flow.world)).http.oauth2.grant_details
-        and not flow.urls
-        and (await flow.post()).status == 204
-    )
-
-
 async def test_a_tenant_has_few_codes_waiting_and_one_that_was_taken_is_not_handed_out_again(flow):
     flow.stop_dispatchers()
     calls = [asyncio.ensure_future(flow.finishing(await flow.begin())) for _ in range(2)]

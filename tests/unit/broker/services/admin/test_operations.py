@@ -238,17 +238,16 @@ async def test_redrive_puts_dead_letters_ahead_of_later_messages(world: World) -
     assert (totals.dead, totals.redriven) == (0, 3)
 
 
-@pytest.mark.parametrize(("over_http", "level"), [(True, 6), (True, 5), (False, 6)])
+@pytest.mark.parametrize("over_http", [True, False])
 async def test_a_redriven_message_tells_dispatchers_so_and_does_not_grow(
-    world: World, over_http: bool, level: int
+    world: World, over_http: bool
 ) -> None:
-    """Other consumers get it as it was, and so do all while a node could not read the mark."""
+    """Other consumers get it as it was."""
     if over_http:
         destinations = world.node.meta.directory.destinations
         destinations["d"] = msgspec.structs.replace(
             destinations["d"], http=HttpTarget(url="https://h/")
         )
-    object.__setattr__(world.node.context, "feature", lambda needed: needed <= level)
     await kill(world, "d", b"0")
     sizes = set()
     for _ in range(2):
@@ -259,7 +258,7 @@ async def test_a_redriven_message_tells_dispatchers_so_and_does_not_grow(
         sizes.add(world.totals("d").size)
         (run,) = await world.take(consumer := world.consumer(10))
         assert dict(run.messages[0].message.headers) == (
-            {"spillway-redriven": "true"} if over_http and level == 6 else {}
+            {"spillway-redriven": "true"} if over_http else {}
         )
         world.settle(run, OUTCOME_REJECT, 0)
         world.node.scheduler.unsubscribe(consumer)

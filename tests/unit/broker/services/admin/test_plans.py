@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 
-import grpc
 import pytest
 from spillway.broker.core.access import ADMIN, LEASE, PRODUCE, READ, Permissions, Scope
 from spillway.broker.core.directory import Directory, is_restored
@@ -16,7 +15,6 @@ from spillway.broker.runtime.replica.plans import PlanChanges
 from spillway.broker.services.auth.customer_limits import is_paced
 from spillway.broker.services.auth.rules import rule_of
 from spillway.broker.services.rpc.principal import Principal, enter
-from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.http.guard import TRACKING_PLANS, says
 from spillway.contract.limits import NOTIFICATIONS, PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
@@ -134,41 +132,15 @@ async def test_a_bad_plan_is_refused(leader, plan):
         await put(leader, plan)
 
 
-async def test_plans_wait_for_their_level(leader):
-    leader.node.meta.directory.level = 6
-    with pytest.raises(Refused, match="needs 7"):
-        await put(leader)
-
-
-async def test_an_export_is_stored_as_a_plan_and_new_shapes_wait_for_their_level(leader):
+async def test_an_export_is_stored_as_a_plan(leader):
     first = {"key": "Paid", "type": "TRACK", "version": 1, "jsonSchema": {"pattern": r"(a)\1"}}
     second = first | {"version": 2, "jsonSchema": {"type": "any", "required": ["userId"]}}
-    leader.node.meta.directory.level = 7
     assert "backreference" in (await put(leader, {"rules": [first]})).warnings[0]
     assert json.loads((await get(leader)).document) == {"events": {"Paid": {}}}
-    for newer in ({"rules": [first, second]}, {"events": {f"E{i}": {} for i in range(2001)}}):
-        with pytest.raises(Refused, match="needs 8"):
-            await put(leader, newer)
 
-    leader.node.meta.directory.level = 8
     changed = await put(leader, {"rules": [first, second]})
     assert changed.differences == ["calls.track.Paid (version 2): added"]
     assert not (await put(leader, {"rules": [second, first]})).differences
-
-
-async def test_a_leader_of_an_older_version_has_no_plan(leader, monkeypatch):
-    async def forward(*_):
-        raise grpc.aio.AioRpcError(grpc.StatusCode.UNIMPLEMENTED, None, None)
-
-    leader.node.meta.directory.level = 6
-    monkeypatch.setattr(ShardLeaders, "forward", forward)
-    assert not (await get(leader)).digest
-
-
-async def test_a_node_that_has_not_learned_of_the_level_still_finds_a_plan(leader):
-    await put(leader)
-    leader.node.meta.directory.level = 6
-    assert (await get(leader)).digest
 
 
 @pytest.mark.parametrize("field", ["plan_digest", "plan_tenant"])

@@ -183,9 +183,6 @@ async def test_the_url_with_and_without_authentication(leader):
         and "Anybody who can reach" in link.warnings[0]
         and not link.HasField("expire_time")
     )
-    leader.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="upgrade every node"):
-        await make(leader)
 
 
 async def test_it_is_neither_wider_nor_longer_lived_than_its_maker(leader):
@@ -211,7 +208,6 @@ async def test_it_ends_on_time_and_is_then_removed(leader):
     assert list(meta.directory.links.by_id) == [long.token_id]
     meta.reload()
     assert list(meta.directory.links.by_id) == [long.token_id]
-    meta.directory.level = 5
     await leader.admin("RevokeToken", token_pb2.RevokeTokenRequest(token_id=long.token_id))
     meta.reload()
     with pytest.raises(Unauthenticated, match="revoked"):

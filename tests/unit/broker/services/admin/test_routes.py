@@ -14,9 +14,9 @@ import grpc
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.core.access import ADMIN, Permissions, Scope
 from spillway.broker.core.policy import Policy
+from spillway.broker.services.admin.tenants import TenantHandlers
 from spillway.broker.services.rpc import pages
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.serving import admin_service
@@ -97,9 +97,7 @@ async def test_a_route_is_made_read_replaced_and_removed(world: World) -> None:
 
 
 async def test_a_destination_is_deleted_once_it_is_empty(world: World) -> None:
-    """A destination can be deleted once it is empty and no route leads to it, if the cluster has
-    the feature level for that."""
-    world.node.meta.directory.level = features.DELETION
+    """A destination can be deleted once it is empty and no route leads to it."""
     await create(world, "s", "b")
     await world.put("a", b"x")
     for name, why in (
@@ -115,9 +113,6 @@ async def test_a_destination_is_deleted_once_it_is_empty(world: World) -> None:
     )
     await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name="a"))
     assert set(world.node.meta.directory.destinations) == {"b", "c"}
-    world.node.meta.directory.level = features.DELETION - 1
-    with pytest.raises(Refused, match="UNAVAILABLE"):
-        await world.admin("DeleteDestination", pb.DeleteDestinationRequest(name="c"))
 
 
 async def test_updates_may_create(world: World) -> None:
@@ -344,7 +339,7 @@ class Leader:
         return lambda *request, **options: Asked(call(*request, **options))
 
 
-async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
+async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path, monkeypatch) -> None:
     """Changes are checked here, and then sent unchanged to the leader of the meta group. A node
     that is behind also asks the leader for a route that it does not know."""
     leader = Leader()
@@ -355,6 +350,11 @@ async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
     node = World(tmp_path).node
     node.leaders.find_meta = find_meta  # type: ignore[method-assign]
     node.links.to = lambda node_id: SimpleNamespace(admin=leader)  # type: ignore[method-assign, assignment, return-value]
+
+    async def has_tenants(*_) -> bool:
+        return False
+
+    monkeypatch.setattr(TenantHandlers, "exist", has_tenants)
     service = admin_service(node)
     requests = [
         ("CreateRoute", pb.CreateRouteRequest(route=route("s", "a"))),
@@ -383,7 +383,6 @@ async def test_changes_go_to_the_meta_groups_leader(tmp_path: Path) -> None:
 async def test_a_source_has_its_own_dedup_window_or_the_longest_of_its_targets(
     world: World, own, inner, seconds
 ) -> None:
-    world.node.meta.directory.level = features.ROUTES
     world.know("a", policy=Policy(dedup_ms=300_000))
     world.know("b", policy=Policy(dedup_ms=3_600_000))
     for made, window in ((route("inner", "b"), inner), (route("s", "a", "inner"), own)):
@@ -403,19 +402,10 @@ async def test_a_source_has_its_own_dedup_window_or_the_longest_of_its_targets(
     assert copies == [1, 1, 2]
 
 
-async def test_a_dedup_window_is_checked_and_needs_its_feature_level(world: World) -> None:
-    world.node.meta.directory.level = features.ROUTES - 1
-    for seconds, says in (
-        (0, "route.dedup_window.*it must be 1 s to 604800 s"),
-        (60, "this needs 5"),
-    ):
-        made = pb.Route(
-            source="s",
-            targets=[pb.RouteTarget(destination="a")],
-            dedup_window=Duration(seconds=seconds),
-        )
-        with pytest.raises(Refused, match=says):
-            await world.admin("CreateRoute", pb.CreateRouteRequest(route=made))
+async def test_a_dedup_window_is_checked(world: World) -> None:
+    made = pb.Route(source="s", targets=[{"destination": "a"}], dedup_window=Duration())
+    with pytest.raises(Refused, match=r"route.dedup_window.*it must be 1 s to 604800 s"):
+        await world.admin("CreateRoute", pb.CreateRouteRequest(route=made))
     assert not world.node.meta.directory.routes
 
 

@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 from msgspec.structs import force_setattr
-from spillway.broker.core import features
 from spillway.contract.http.guard import GUARD
 from spillway.contract.http.rotation import INHERITED, end_seconds, new_signing_secret
 from spillway.contract.http.seal_keys import new_key
@@ -224,15 +223,6 @@ async def test_the_guard_against_old_dispatchers_comes_and_goes_with_sealed_text
     assert GUARD in stored.secrets and await put(leader, None, stored) == stored
     stored.ClearField("headers")
     assert not (await put(leader, None, stored)).secrets
-
-
-@OWNERS
-async def test_a_node_with_a_key_stores_nothing_in_clear_during_an_upgrade(leader, tenant):
-    use_key(leader, KEY)
-    leader.node.meta.directory.level = features.SEALED - 1
-    await put(leader, tenant, {"url": URL})
-    with pytest.raises(Refused, match="UNAVAILABLE: secrets cannot be sealed yet"):
-        await put(leader, tenant, {"url": URL, "headers": {"A": "hush"}})
 
 
 # Rotation

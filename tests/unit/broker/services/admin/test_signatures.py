@@ -4,7 +4,6 @@ URL gets its secret."""
 from __future__ import annotations
 
 import pytest
-from spillway.broker.core import features
 from spillway.broker.core.directory import Target
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.contract.http.guard import GUARDS
@@ -104,9 +103,6 @@ async def test_older_programs_are_kept_from_ignoring_it(leader, http, name):
     found = await put(leader, None, {"url": URL, **http})
     assert name.upper() in found.secrets[GUARDS[1]] and await put(leader, None, found) == found
     assert not (await put(leader, None, {"url": URL})).secrets
-    leader.node.meta.directory.level = 5
-    with pytest.raises(Refused, match=r"UNAVAILABLE.*needs 6"):
-        await put(leader, None, {"url": URL, **http})
 
 
 async def test_the_names_of_svix_are_guarded_and_cannot_be_taken_twice(leader):
@@ -114,9 +110,6 @@ async def test_the_names_of_svix_are_guarded_and_cannot_be_taken_twice(leader):
     assert "SVIX_HEADERS" in (await put(leader, None, http)).secrets[GUARDS[3]]
     with pytest.raises(Refused, match=r"signature\.header: is already set"):
         await put(leader, None, http | {"signature": {"header": "Svix-Signature"}})
-    leader.node.meta.directory.level = 7
-    with pytest.raises(Refused, match=r"UNAVAILABLE.*needs 8"):
-        await put(leader, None, http)
 
 
 async def test_an_older_client_cannot_drop_the_signature(leader):
@@ -210,7 +203,7 @@ async def test_each_subscription_with_a_new_url_tells_its_own_secret(node):
 
 
 async def test_no_secret_is_made_where_none_is_wanted(leader):
-    """That is for a dry run, a given secret or an empty list, and during an upgrade."""
+    """That is for a dry run, a given secret or an empty list."""
     await lend(leader, **NO_SHARED_URL)
     dry = await leader.admin(
         "PatchTenants",
@@ -231,12 +224,7 @@ async def test_no_secret_is_made_where_none_is_wanted(leader):
         await patch(leader, http={"url": OWN, "signing_secrets": [SECRET]}),
     ]
     assert await secrets(leader) == [signing_secret_id(SECRET)]
-    leader.node.meta.directory.level = features.FIRST_SECRETS - 1
-    changes += [
-        await patch(leader, "http", remove=["http"]),
-        await patch(leader, http={"url": OWN}),
-    ]
-    assert not await secrets(leader) and not any(one.signing_secrets for one in changes)
+    assert not any(one.signing_secrets for one in changes)
 
 
 async def test_a_customer_writes_back_what_it_has_read(node):

@@ -61,7 +61,6 @@ def follower(known: dict[str, Any], leader: Leader) -> MetaLeader:
 
     meta: Any = SimpleNamespace(
         get=known.get,
-        feature=lambda level: False,
         directory=SimpleNamespace(destinations=known, routes={}),
     )
     leaders: Any = SimpleNamespace(own="n1", find_meta=find_meta)
@@ -129,7 +128,12 @@ async def test_what_the_leader_made_is_known_here_before_the_answer(
             return Asked(answer(), *told)
 
     leader = follower({}, Storing(set(), print))
+
+    async def has_tenants(source: str) -> bool:
+        return False
+
     at, asked = leader.meta, RouteHandlers(leader, None, None, None, None)
+    asked._has_tenants = has_tenants
     at.applied_index = 6
     assert await asked.DeleteRoute(DeleteRouteRequest(source="d"), None) == DeleteRouteResponse()
     assert at.applied_index == index

@@ -25,7 +25,6 @@ from spillway.v1.queue_service_pb2 import (
     OUTCOME_THROTTLED,
 )
 
-from tests.golden import golden
 from tests.unit.broker.node_world import Context, Refused, World, payloads
 from tests.unit.broker.several_nodes import Peer, finish, service
 
@@ -268,23 +267,6 @@ async def test_an_unordered_queue_is_many(world: World) -> None:
     assert done.dead_letters == 2
 
 
-async def test_older_nodes_get_no_entry_that_they_cannot_read(world: World) -> None:
-    """Below the feature level for these calls nothing is written to the log, as older nodes could
-    not read it. The error says which nodes to upgrade."""
-    await fail(world, "a")
-    world.node.meta.directory.level = features.HEADS - 1
-    world.host.hello_of = lambda node_id: None  # type: ignore[attr-defined]
-    for method, request in (
-        ("RetryStuckQueues", pb.RetryStuckQueuesRequest(destination="d")),
-        (
-            "DeadLetterStuckQueues",
-            pb.DeadLetterStuckQueuesRequest(destination="d", whole_destination=True),
-        ),
-    ):
-        with pytest.raises(Refused, match=f"feature level {features.HEADS - 1},", check=golden):
-            await world.admin(method, request)
-
-
 async def test_pages_of_several_nodes_are_one(world: World) -> None:
     """The queues of all nodes are merged into one list. The answer names the shards of a node that
     does not answer."""
@@ -367,9 +349,6 @@ async def test_a_customer_skips_only_the_message_that_it_names(world: World) -> 
         await skip(key="ada", sequence=stuck.sequence) == 0
         and len(await listed(world, tenant="t")) == 2
     )
-    world.node.meta.directory.level = features.NAMES - 1
-    with pytest.raises(Refused, match=r"sequence: .* feature level"):
-        await skip(key="ada", sequence=stuck.sequence)
 
 
 async def test_a_customer_skips_all_its_held_messages_and_no_others(world: World) -> None:

@@ -5,12 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import grpc
-import msgspec
 import pytest
-from spillway.broker.core import features
-from spillway.broker.core.rows import decode_settings
 from spillway.broker.serving import admin_service
-from spillway.contract.hashing import shard_of_tenant
 from spillway.v1 import admin_service_pb2 as pb
 
 from tests.protections import WHOLE_TENANT
@@ -156,25 +152,6 @@ async def test_changes_that_meet_all_count_and_only_one_wins_an_etag(leader):
     )
     (winner,) = (i for i, one in enumerate(results) if not isinstance(one, Refused))
     assert (await stored(leader)).filter == f"key == '{winner}'"
-
-
-async def test_level_4_has_the_released_row_and_no_patches(leader):
-    leader.node.meta.directory.level = features.PATCHES - 1
-    await leader.set_tenant(disabled=True)
-    row = leader.node.shards[
-        shard_of_tenant(b"d\0t", leader.node.context.config.shards)
-    ].state.settings.get(b"d\0t")
-    assert (
-        msgspec.msgpack.decode(row) == [1, b"", False, True, "", 0.0, None, None]
-        and decode_settings(row).disabled
-    )
-    assert not (await stored(leader)).etag
-    with pytest.raises(Refused, match="upgrade every node"):
-        await patch(leader, filter="false")
-
-    leader.node.meta.directory.level = features.PATCHES
-    etag = (await stored(leader)).etag
-    assert etag and (await patch(leader, etag=etag, filter="false")).etag != etag
 
 
 async def test_clients_cannot_name_other_places(leader):

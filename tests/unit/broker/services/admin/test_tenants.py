@@ -307,21 +307,6 @@ async def test_a_tenants_url_that_lacks_the_destinations_credentials_is_warned_o
         await updated(leader, **LENDING, withhold_from_tenants=["all"])
 
 
-async def test_withholding_waits_for_older_nodes(leader, monkeypatch):
-    monkeypatch.setattr(leader.node.meta, "feature", lambda level: level <= 4)
-    with pytest.raises(Refused, match=r"http\.withhold_from_tenants: .* this needs 5"):
-        await updated(leader, **OWN, withhold_from_tenants=["credentials"])
-    with pytest.raises(Refused, match="this needs 5"):
-        await leader.admin(
-            "ValidateDefinitions",
-            pb.ValidateDefinitionsRequest(
-                destinations=[
-                    {"name": "d", "http": {**OWN, "withhold_from_tenants": ["credentials"]}}
-                ]
-            ),
-        )
-
-
 async def test_a_key_in_the_text_of_a_certificate_is_taken_and_not_listed(leader):
     certificate, key = (
         f"-----BEGIN {label}-----\nQUFB\n-----END {label}-----"

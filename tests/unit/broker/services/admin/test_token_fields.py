@@ -22,14 +22,8 @@ SHOP = {**LOGIN, "token_header": "X-Shop"}
     ("name", "value"),
     [("request_format", "json"), ("token_header", "X-Shop"), ("token_prefix", "Zoho-oauthtoken")],
 )
-async def test_each_waits_for_its_level_and_cannot_be_dropped_unnoticed(
-    leader, tenant, name, value
-):
+async def test_none_can_be_dropped_unnoticed(leader, tenant, name, value):
     http = {"url": URL, "oauth2": {**LOGIN, name: value}}
-    leader.node.meta.directory.level = 5
-    with pytest.raises(Refused, match="feature level 5"):
-        await put(leader, tenant, http)
-    leader.node.meta.directory.level = 6
     read = await put(leader, tenant, http)
     assert (
         getattr(read.oauth2, name) == value

@@ -22,7 +22,6 @@ DATABASE = "postgresql://db.example.com/events"
 async def world(tmp_path):
     """Provides a node with a warehouse of each kind, named like it, and the webhook `d`."""
     made = World(tmp_path)
-    made.node.meta.directory.level = 7
     made.host.lead()
     for destination in (
         *(

@@ -18,7 +18,6 @@ from tests.unit.broker.several_nodes import Peer, finish, service
 async def world(tmp_path: Path) -> AsyncIterator[World]:
     """Provides a node that leads everything."""
     made = World(tmp_path)
-    made.node.meta.directory.level = 7
     made.know("d")
     made.host.lead()
     yield made

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from spillway.broker.core import features
-from spillway.broker.core.access import PRODUCE, Scope, WriteKey
+from spillway.broker.core.access import PRODUCE, Scope
 from spillway.broker.core.directory import Directory, ended_keys
 from spillway.broker.errors import Unauthenticated
 from spillway.broker.services.auth.audit import asked
@@ -151,24 +151,6 @@ async def test_a_random_key_takes_no_place_among_the_calls_that_wait_for_new_tok
     follower = Authenticator(True, Directory, lambda: 0.0, behind=lambda: pytest.fail("it waits"))
     with pytest.raises(Unauthenticated):
         await follower.by_header([f"Bearer {SEGMENT_KEY}"])
-
-
-async def test_below_level_8_only_plain_keys_are_made_and_they_can_be_changed_later(world):
-    directory = world.node.meta.directory
-    directory.level = features.WRITE_KEY_SETTINGS - 1
-    plain = await create(world)
-    assert type(directory.tokens[plain.key.token_id]) is WriteKey
-    for refused in (
-        put(world),
-        create(world, name="iOS"),
-        create(world, messages_per_second=5),
-        update(world, plain, name="iOS"),
-    ):
-        with pytest.raises(Refused, match="feature level"):
-            await refused
-    directory.level = features.WRITE_KEY_SETTINGS
-    assert (await update(world, plain, name="iOS")).name == "iOS"
-    assert "iOS" not in (await sender(world, plain)).name
 
 
 async def test_a_customer_lifts_its_own_limits_but_not_the_operators(world):

@@ -7,7 +7,6 @@ from collections import defaultdict
 from types import SimpleNamespace
 
 import pytest
-from spillway.broker.core import features
 from spillway.broker.core.access import (
     ISSUE,
     MANAGE,
@@ -66,7 +65,6 @@ async def test_a_rotated_key_works_for_its_grace_period_also_after_a_restart(wor
     new = await create(world, replaces=old.key.token_id, grace={"seconds": 60})
     assert world.node.meta.revision == revision  # No process has to rebuild its caches.
     world.node.meta.reload()
-    world.node.meta.directory.level = features.WRITE_KEYS  # The fixture does not store its level.
     customer = await holder(world, link)
     later = await create(world, customer, replaces=old.key.token_id)
     assert (await sender(world, old)).permissions.scopes == (Scope(PRODUCE, "events", "acme"),)
@@ -181,16 +179,6 @@ async def test_a_call_that_has_waited_makes_no_key_after_the_erasure(world):
     assert not world.node.meta.directory.tokens
 
 
-async def test_an_older_meta_leader_is_not_asked_about_write_keys(world):
-    world.node.meta.directory.level = features.WRITE_KEYS - 1
-    follower = service(world, {}, {"n2": SimpleNamespace()}, meta_leader="n2")
-    listed = await follower.ListWriteKeys(source_pb2.ListWriteKeysRequest(tenant="acme"), Context())
-    assert not listed.keys
-    request = source_pb2.CreateWriteKeyRequest(tenant="acme", source="events")
-    with pytest.raises(Refused, match="feature level"):
-        await follower.CreateWriteKey(request, Context())
-
-
 async def test_a_link_that_is_revoked_just_before_the_commit_gets_no_key(world, monkeypatch):
     link = await make(world, write_keys=True)
     meta, customer = world.node.meta, await holder(world, link)
@@ -223,14 +211,11 @@ async def test_no_older_scope_allows_write_keys(world):
         await create(world, Principal("backend", Permissions(scopes)))
 
 
-async def test_the_scope_to_issue_is_stored_only_once_all_nodes_can_read_it(world):
+async def test_a_token_with_the_scope_to_issue_creates_write_keys(world):
     actions = token_pb2.TOKEN_ACTION_MANAGE, token_pb2.TOKEN_ACTION_ISSUE
     request = token_pb2.CreateTokenRequest(scopes=[{"action": action} for action in actions])
     backend = await sender(world, await world.admin("CreateToken", request))
     assert (await create(world, backend)).secret
-    world.node.meta.directory.level = features.WRITE_KEYS - 1
-    with pytest.raises(Refused, match="feature level"):
-        await world.admin("CreateToken", request)
 
 
 async def test_the_limit_of_the_grace_period_is_given_in_days(world):

@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 from google.protobuf.duration_pb2 import Duration
 from spillway.broker.core.access import LEASE, PRODUCE, Permissions, Scope
-from spillway.broker.core.features import PRODUCERS
 from spillway.broker.services.auth.origins import Origins, session_from
 from spillway.broker.services.rpc.principal import Principal
 from spillway.contract.hashing import queue_key, shard_of
@@ -40,7 +39,6 @@ async def test_two_customers_call_their_producers_alike(
     """Two customers can use the same producer id. What either sends is stored once, and nothing is
     taken for a repetition of the other's."""
     world = World(tmp_path)
-    world.node.meta.directory.level = PRODUCERS
     world.know("d")
     world.host.lead()
     streams = {of: Origins(of[0], world.node.context.config.shards) for of in (ours, theirs)}
@@ -85,7 +83,6 @@ async def test_the_first_record_is_refused(tmp_path: Path) -> None:
     with number 1 is stored. How far another producer with the same id has got makes no
     difference."""
     world = World(tmp_path)
-    world.node.meta.directory.level = PRODUCERS
     world.know("d")
     world.host.lead()
 

@@ -16,7 +16,7 @@ def nodes(*ids: str, **fields: object) -> list[pb.Node]:
 def answer(**roles: str) -> pb.GetNodeStatusResponse:
     """Returns a node's answer. `g1="leader abc 9"` gives role, voters and applied index of group
     1."""
-    out = pb.GetNodeStatusResponse(version="1")
+    out = pb.GetNodeStatusResponse(version="1", feature_max=8, feature_level=8)
     for group, said in roles.items():
         role, voters, index, *learners = said.split()
         out.groups.add(
@@ -59,7 +59,7 @@ def test_a_sound_cluster_has_no_problems() -> None:
 def test_a_node_that_is_silent_and_the_groups_that_may_stop() -> None:
     """For a node that does not answer, the status says how to start or remove it, and which groups
     would stop if one more node failed."""
-    found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(2, a=2, b=2))
+    found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(8, a=8, b=8))
     said = told(found)
     assert len(said) == 2 and "spillway cluster remove c" in said[0]
     assert "one more of a, b" in said[1]
@@ -106,14 +106,12 @@ def test_of_two_leaders_the_later_term_counts() -> None:
 
 
 def levels(level: int, **highest: int) -> dict[str, pb.GetNodeStatusResponse]:
-    """Returns a healthy cluster whose nodes know feature levels up to these. 0 stands for a version
-    from before levels."""
+    """Returns a healthy cluster whose nodes know feature levels up to these."""
     found = {}
     for node_id, known in highest.items():
-        said = found[node_id] = pb.GetNodeStatusResponse(
-            feature_max=known, feature_level=level if known else 0
-        )
-        said.MergeFrom(HEALTHY[node_id])
+        said = found[node_id] = pb.GetNodeStatusResponse()
+        said.CopyFrom(HEALTHY[node_id])
+        said.feature_max, said.feature_level = known, level
     return found
 
 
@@ -121,17 +119,17 @@ def test_who_holds_the_feature_level_back() -> None:
     """In the middle of an upgrade, the status names the nodes that hold back the feature level, and
     the version to run there."""
     found = cluster_status(
-        "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=0, c=1)
+        "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(8, a=9, b=8, c=8)
     )
-    assert found.feature_level == 1 and [n.feature_max for n in found.nodes] == [2, 1, 1]
+    assert found.feature_level == 8 and [n.feature_max for n in found.nodes] == [9, 8, 8]
     (said,) = told(found)
     assert (
-        "level 1" in said and "b (version 1), c (version 1)" in said and "run version 0.2.0" in said
+        "level 8" in said and "b (version 1), c (version 1)" in said and "run version 0.9.0" in said
     )
     assert (
         told(
             cluster_status(
-                "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=2, c=2)
+                "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(8, a=9, b=9, c=9)
             )
         )
         == []
@@ -140,54 +138,17 @@ def test_who_holds_the_feature_level_back() -> None:
         "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(9, a=11, b=9, c=10)
     )
     (said,) = told(found)
-    assert "level 9" in said and ": b (version 1): " in said and "the other nodes" in said
+    assert "level 9" in said and ": b (version 1): " in said and "a newer version" in said
 
 
 def test_a_node_below_the_feature_level() -> None:
     """A node that knows too few feature levels is reported, because all others refuse it, even
     though it answers."""
     found = cluster_status(
-        "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(2, a=2, b=2, c=0)
+        "c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(9, a=9, b=9, c=8)
     )
     (said,) = told(found)
-    assert said.startswith("node c ") and "run version 0.2.0" in said
-
-
-def test_members_come_from_nodes_that_tell_them() -> None:
-    """Nodes of version 0.1.0 do not name the members of their groups. The status then does not
-    guess whether a shard moves."""
-    answers = {
-        n: pb.GetNodeStatusResponse.FromString(HEALTHY[n].SerializeToString()) for n in "abc"
-    }
-    for group in answers["a"].groups:
-        del group.voters[:]
-    found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, answers)
-    assert (found.groups[1].leader, list(found.groups[1].voters), found.groups[1].moving) == (
-        "a",
-        ["a", "b", "c"],
-        False,
-    )
-    assert [(r.node, r.lag) for r in found.groups[1].replicas] == [("a", 0), ("b", 2), ("c", 0)]
-    assert [n.replicas for n in found.nodes] == [1, 1, 1] and told(found) == []
-    for node_id in "bc":
-        for group in answers[node_id].groups:
-            del group.voters[:]
-    found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, answers)
-    assert (found.groups[1].leader, list(found.groups[1].voters), found.groups[1].moving) == (
-        "a",
-        [],
-        False,
-    )
-    assert [r.node for r in found.groups[1].replicas] == ["a", "b", "c"] and told(found) == []
-
-
-def test_before_nodes_can_leave_nobody_is_told_to_remove_one() -> None:
-    """While a cluster is being upgraded from a version without removal, a dead node can only be
-    replaced under its own id, and the status says so."""
-    found = cluster_status("c", nodes("a", "b", "c"), {1: ["a", "b", "c"]}, levels(1, a=2, b=2))
-    assert any(
-        one.startswith("node c ") and one.endswith("an empty data_dir") for one in told(found)
-    )
+    assert said.startswith("node c ") and "run version 0.9.0" in said
 
 
 def test_zones_for_all_or_for_none() -> None:

@@ -193,9 +193,6 @@ async def test_what_is_refused(leader: World) -> None:
     ):
         with pytest.raises(Refused, match=f"INVALID_ARGUMENT: {next(iter(fields))}"):
             await summary(leader, **fields)
-    leader.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="feature level 4"):
-        await summary(leader)
 
 
 async def test_one_letter_of_a_tenant_needs_no_scan(

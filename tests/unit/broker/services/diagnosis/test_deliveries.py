@@ -281,10 +281,8 @@ async def test_only_new_http_destinations_keep_a_log_by_default(leader):
             ),
         )
 
-    directory = leader.node.meta.directory
-    level, directory.level = directory.level, 5
-    await put("old", http=HTTP)
-    directory.level = level
+    # A release without the log has stored this one.
+    leader.know("old", url="https://old.example/")
     await put("old", http={"url": "https://moved.example/"})
     await put("plain")
     await put("on", policy={"delivery_log": "on"})
@@ -300,19 +298,6 @@ async def test_only_new_http_destinations_keep_a_log_by_default(leader):
         "ListDeliveries", pb.ListDeliveriesRequest(tenant="t", destinations=names)
     )
     assert page.destinations_without_log == ["off", "old", "plain"]
-
-
-async def test_a_destination_is_new_if_it_came_before_a_new_cluster_had_its_level(leader):
-    leader.node.meta.directory.level = 1
-    await leader.admin(
-        "CreateDestination",
-        admin.CreateDestinationRequest(destination={"name": "early", "http": HTTP}),
-    )
-    assert not leader.node.meta.policy(b"early").logs
-    await finish(leader, leader.node.meta.raise_level(6))
-    await send(leader, "a", to="early")
-    await settle(leader)
-    assert await ids(leader) == ["a"]
 
 
 def logged(leader):

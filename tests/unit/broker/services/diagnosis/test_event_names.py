@@ -298,15 +298,11 @@ async def test_a_name_that_version_0_6_stored_stays_literal_until_it_is_written_
         world.now += 2000  # so that no message can be under way at the next change
         return await delivered(world)
 
-    world.node.meta.directory.level = 6
     change = await world.admin(
         "UpdateTenants",
         pb.UpdateTenantsRequest(destination=place, tenants=[await stored(world, place)]),
     )
     assert not change.changes[0].differences
-    with pytest.raises(Refused, match=r"events: .* a pattern; .* needs 7"):
-        await patch(world, **choice(place, "order.*", "user.*"))
-    world.node.meta.directory.level = 7
     assert await passing() == ["order.*"]
 
     await patch(world, "*", **choice(place, "user.*", "order.*", event_patterns=["order.*"]))
@@ -350,16 +346,6 @@ async def test_a_users_key_does_not_make_a_test_event(world):
 async def test_a_name_that_no_event_can_have_is_refused(world, given, said):
     for fields in {"subscriptions": {"tool": given}}, {"place": "tool", **given}:
         with pytest.raises(Refused, match=said):
-            await patch(world, **fields)
-
-
-async def test_names_wait_until_all_nodes_can_read_them(world):
-    world.node.meta.directory.level = 5
-    for fields in (
-        {"subscriptions": {"tool": {"events": ["a"]}}},
-        {"place": "tool", "events": ["a"]},
-    ):
-        with pytest.raises(Refused, match=r"events: .* feature level 5"):
             await patch(world, **fields)
 
 

@@ -273,11 +273,7 @@ async def test_a_message_that_a_route_copies(world: World) -> None:
     world.host.turn()  # stored at the route, and not copied yet
     (sequence,) = call.results
     found = await find(world, sequence, "s")
-    assert (
-        found.fate == pb.MESSAGE_FATE_COPYING
-        and [*found.targets] == ["d", "other", "small"]
-        and [*found.targets_left_out] == ["small"]
-    )
+    assert found.fate == pb.MESSAGE_FATE_COPYING and [*found.targets] == ["d", "other"]
     assert f"{shard}/{sequence} " in golden(found.sentence)
 
     await copied(world)

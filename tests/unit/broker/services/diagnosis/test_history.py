@@ -196,9 +196,3 @@ async def test_wrong_requests(
 ) -> None:
     with pytest.raises(Refused, match=error):
         await history(leader, *names, **fields)
-
-
-async def test_it_needs_its_feature_level(leader: World) -> None:
-    leader.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="feature level 4"):
-        await history(leader)

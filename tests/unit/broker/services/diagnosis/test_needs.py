@@ -144,7 +144,7 @@ async def test_a_customer_reads_only_what_is_not_secret(world):
 
 def test_a_value_that_is_not_secret_is_not_sealed():
     known = parse_destination(pb.Destination(name="d", policy={"needs": NEEDS}, http=HTTP))
-    sealer = Sealer(KEY.text, lambda *_: None, AwsRoles(d.Directory))
+    sealer = Sealer(KEY.text, AwsRoles(d.Directory))
     item = TenantEdit(
         "t", known, pb.Tenant(name="acme", http={"values": {"api_key": "hush", "channel": "C1"}})
     )
@@ -211,12 +211,9 @@ async def test_a_wrong_declaration_is_refused(leader, policy, error):
         await leader.change(policy=policy, http=HTTP)
 
 
-async def test_needs_take_an_http_target_and_the_feature_level(leader):
+async def test_needs_take_an_http_target(leader):
     with pytest.raises(Refused, match="needs: apply only to HTTP requests"):
         await leader.change(policy={"needs": NEEDS})
-    leader.node.meta.directory.level = 5
-    with pytest.raises(Refused, match="upgrade every node"):
-        await leader.change(policy={"title": "Tool"})
 
 
 @pytest.mark.parametrize(
@@ -226,12 +223,8 @@ async def test_needs_take_an_http_target_and_the_feature_level(leader):
         "data:image/png;base64,iVBORw0K\nGgo=\n",
     ],
 )
-async def test_an_icon_is_stored_as_given_once_all_nodes_can_read_it(leader, icon):
+async def test_an_icon_is_stored_as_given(leader, icon):
     directory = leader.node.meta.directory
-    directory.level = 6
-    with pytest.raises(Refused, match="upgrade every node"):
-        await leader.change(policy={"icon": icon})
-    directory.level = 7
     await leader.change(policy={"icon": icon})
     assert directory.destinations["d"].policy.icon == icon
 
@@ -245,12 +238,8 @@ async def test_an_icon_is_stored_as_given_once_all_nodes_can_read_it(leader, ico
         {"needs": {"values.a": {"secret": False, "default": "a"}}},
     ],
 )
-async def test_categories_and_choices_wait_until_all_nodes_can_read_them(leader, policy):
+async def test_categories_and_choices_are_stored(leader, policy):
     directory = leader.node.meta.directory
-    directory.level = 7
-    with pytest.raises(Refused, match="upgrade every node"):
-        await leader.change(policy=policy, http=HTTP)
-    directory.level = 8
     await leader.change(policy=policy, http=HTTP)
     kept = directory.destinations["d"].policy
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(as_stored(kept)), type=Policy) == kept

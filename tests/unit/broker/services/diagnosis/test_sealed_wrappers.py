@@ -3,7 +3,6 @@ without sealing."""
 
 from __future__ import annotations
 
-import pytest
 from spillway.contract.http.sealed import WRAPPER, Owner, is_sealed
 from spillway.v1 import admin_service_pb2 as pb
 
@@ -48,14 +47,9 @@ async def test_sealing_changes_no_form_and_no_warning(leader):
     assert await form_and_warnings(leader) == clear
 
 
-@pytest.mark.parametrize(
-    ("level", "wrapper"),
-    [(6, TEXT), (7, KEY.seal(Owner("d"), WRAPPER, TEXT))],
-    ids=["older", "imported"],
-)
-async def test_a_wrapper_without_notes_may_read_all_declared_values(leader, level, wrapper):
+async def test_a_wrapper_without_notes_may_read_all_declared_values(leader):
+    wrapper = KEY.seal(Owner("d"), WRAPPER, TEXT)  # as an import brings it
     use_key(leader, KEY)
-    leader.node.meta.directory.level = level
     await apply(leader, HTTP | {"batch": {"wrapper": wrapper}})
     missing, names, warnings = await form_and_warnings(leader)
     assert (missing, names) == (list(NEEDS), ["api_key", "unread"]) and "did you mean" in warnings[

@@ -18,7 +18,7 @@ from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import Policy
 from spillway.broker.errors import Unavailable
 from spillway.broker.runtime.jobs import id_indexes
-from spillway.broker.runtime.replica import id_index
+from spillway.broker.runtime.replica import id_index, records
 from spillway.broker.services.diagnosis import search as search_module
 from spillway.broker.services.diagnosis import search_leader
 from spillway.broker.services.diagnosis.search_token import (
@@ -51,7 +51,6 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     made = World(tmp_path)
     made.know("d", policy=Policy(keep_delivered_ms=3_600_000, tenant_endpoints_max=2))
     made.know("e", "f")
-    made.node.meta.directory.level = 5
     made.host.lead()
     yield made
     for shard_leader in made.node.shards.led():
@@ -569,18 +568,17 @@ async def test_wrong_requests_are_refused(world: World) -> None:
     ):
         with pytest.raises(Refused, match=text):
             await pages(world, **fields)
-    world.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="this needs 5: upgrade every node"):
-        await pages(world)
 
 
+@pytest.mark.interpreted
 async def test_a_uid_finds_and_replays_its_message_unless_it_is_of_another_cluster(
-    world: World,
+    world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The message from before the feature level shares a lease with the later one, and has no
+    """The message of a release without tags shares a lease with the later one, and has no
     tag."""
-    await put(world, "d/t/k", message_id="")
-    world.node.meta.directory.level = 6
+    with monkeypatch.context() as older:
+        older.setattr(records, "tag_from", lambda text: "")
+        await put(world, "d/t/k", message_id="")
     (sequence,) = await put(world, "d/t/k", message_id="")
     save(world)
     world.node.shards[home("d/t/k")].state.uid_tags.load(world.node.shards[home("d/t/k")].rows)

@@ -10,7 +10,6 @@ from spillway.broker.core.directory import Target
 from spillway.broker.core.policy import LOG_MS, Policy
 from spillway.broker.services.diagnosis import search as search_module
 from spillway.broker.services.diagnosis import search_log
-from spillway.broker.services.diagnosis.search_token import cursor_of
 from spillway.broker.services.rpc.pages import token_bytes
 from spillway.broker.services.rpc.principal import Principal, enter
 from spillway.broker.serving import admin_service
@@ -36,7 +35,6 @@ from tests.unit.broker.several_nodes import Myself, finish, service
 
 @pytest.fixture(autouse=True)
 async def logs(world):
-    world.node.meta.directory.level = 7
     world.know(
         "d", policy=Policy(delivery_log="on", keep_delivered_ms=3_600_000, tenant_endpoints_max=2)
     )
@@ -148,21 +146,6 @@ async def test_many_records_come_in_pages_and_only_the_newest_of_a_tenant(world,
     monkeypatch.setattr(search_log, "COPIES_MAX", 2)
     hurry(world, monkeypatch)
     assert len(await copies(world, tenant="t0")) == 2 * len(world.node.shards)
-
-
-@pytest.mark.parametrize("upgraded", [False, True])
-async def test_the_page_tokens_of_version_0_6_are_written_until_the_upgrade_and_read_after_it(
-    world, upgraded
-):
-    world.node.meta.directory.level = 6
-    await put(world, *(queues := {f"e/t{i}/k" for i in range(200)}))
-    await settle(world)
-    page = await world.admin("SearchMessages", pb.SearchMessagesRequest(message_id="evt"))
-    (start,) = cursor_of(page.next_page_token, 2).progress.starts.values()
-    assert start == b"I" + (max(one.sequence for one in page.messages) + 1).to_bytes(8, "big")
-    world.node.meta.directory.level += upgraded
-    found = [page, *await pages(world, page_token=page.next_page_token)]
-    assert {f"e/{one.tenant}/{one.key}" for page in found for one in page.messages} == queues
 
 
 # What tokens see

@@ -208,9 +208,6 @@ async def test_named_destinations_and_unknown_tenants(known: World) -> None:
     ):
         with pytest.raises(Refused, match=error):
             await described(known, tenant, *names)
-    known.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="feature level 4"):
-        await described(known)
 
 
 async def test_a_token_sees_only_what_it_covers(known: World) -> None:

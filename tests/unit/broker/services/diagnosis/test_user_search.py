@@ -21,7 +21,6 @@ from tests.unit.broker.several_nodes import finish
 
 @pytest.fixture(autouse=True)
 async def logs(world):
-    world.node.meta.directory.level = 8
     world.know("d", policy=Policy(delivery_log="on", tenant_endpoints_max=2))
     world.know("e", policy=Policy(delivery_log="on"))
     world.know("f", policy=Policy(ordered=False))
@@ -166,10 +165,3 @@ async def test_a_bad_request_is_refused(world, fields, named):
     request = pb.SearchUserRequest(**{"key": "ada", **fields})
     with pytest.raises(Refused, match=named):
         await finish(world, admin_service(world.node).SearchUser(request, Context()))
-
-
-async def test_it_waits_until_all_nodes_know_the_call(world):
-    world.node.meta.directory.level = 7
-    with pytest.raises(Refused, match="feature level"):
-        call = admin_service(world.node).SearchUser(pb.SearchUserRequest(key="ada"), Context())
-        await finish(world, call)

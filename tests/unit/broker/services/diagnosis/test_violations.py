@@ -87,13 +87,6 @@ async def test_several_wrong_types_are_one_kind_that_names_them_all(world):
     assert (found.expected_type, found.actual_type) == ("number", "boolean or string or null")
 
 
-async def test_types_are_not_stored_while_an_older_node_may_read_them(world, monkeypatch):
-    monkeypatch.setattr(world.node.meta, "feature", lambda level: level <= 7)
-    await report(world, expected_type="number", actual_type="string")
-    (found,) = (await listed(world)).violations
-    assert (found.rule, found.expected_type) == ("type", "")
-
-
 async def test_rare_kinds_beyond_the_limits_count_as_overflow(world, monkeypatch):
     for number in range(KINDS_MAX + 5):
         await report(world, field=f"id{number}")

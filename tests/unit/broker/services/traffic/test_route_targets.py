@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 
 import pytest
-from spillway.broker.core import features
 from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.services.traffic.route_targets import TargetChooser
 from spillway.broker.telemetry.meters import Meters
@@ -195,9 +194,6 @@ async def test_routes_have_only_subscriptions_and_destinations_none(hub):
         )
     with pytest.raises(Refused, match="set them on the source"):
         await subscribe(hub, {"a": {}}, source="a")
-    hub.node.meta.directory.level = features.ROUTES - 1
-    with pytest.raises(Refused, match="upgrade every node"):
-        await route(hub, "new", "a")
 
 
 async def test_a_missing_url_is_told(hub):
@@ -356,7 +352,7 @@ async def test_an_event_is_not_judged_while_its_tenants_categories_cannot_be_rea
     await hub.put("d", b'{"type": "track", "integrations": {"All": true}}')
 
 
-async def test_bad_or_early_categories_of_a_tenant_are_refused(hub):
+async def test_bad_categories_of_a_tenant_are_refused(hub):
     for place, categories, error in (
         ("a", [""], r"consent_categories\[0\]"),
         ("a", ["x"] * 17, "at most 16"),
@@ -364,9 +360,6 @@ async def test_bad_or_early_categories_of_a_tenant_are_refused(hub):
     ):
         with pytest.raises(Refused, match=error):
             await name_categories(hub, place, "t", *categories)
-    hub.node.meta.directory.level = features.TENANT_CONSENT - 1
-    with pytest.raises(Refused, match=r"consent_categories: .* upgrade every node"):
-        await name_categories(hub, "a", "t", "x")
 
 
 async def test_a_node_that_learns_of_a_tool_late_keeps_an_event_from_it(hub, monkeypatch):
@@ -420,10 +413,7 @@ async def test_a_node_that_learns_of_a_route_late_does_not_take_it_for_a_tool(
     assert [run.destination for run in await hub.drain(hub.consumer(10, 1 << 20, "*"))] == ["b"]
 
 
-async def test_below_their_feature_level_the_fields_are_refused_and_opt_outs_hold(leader):
-    leader.node.meta.directory.level = 5
-    with pytest.raises(Refused, match="upgrade every node"):
-        await destination(leader, "a", segment_names=["Ads"])
+async def test_opt_outs_hold_for_a_destination_without_segment_names(leader):
     await destination(leader, "s")
     assert await copies(leader, b'{"type": "track", "integrations": {"All": false}}') == []
     assert await copies(leader, b'{"type": "track", "integrations": {"All": true}}') == ["s/t"]

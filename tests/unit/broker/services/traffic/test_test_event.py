@@ -111,7 +111,7 @@ async def test_one_that_opts_out_is_refused_as_no_attempt_would_follow(leader):
         await send(leader, text='{"type": "track", "integrations": {"d": false}}')
 
 
-async def test_limits_suppressions_and_the_feature_level_apply(leader, monkeypatch):
+async def test_limits_and_suppressions_apply(leader, monkeypatch):
     monkeypatch.setattr(driver, "POLL_SECONDS", 0)
     await leader.change(policy={"message_bytes_max": 1000})
     with pytest.raises(Refused, match=r"text: has .* at most 1000"):
@@ -130,14 +130,10 @@ async def test_limits_suppressions_and_the_feature_level_apply(leader, monkeypat
     driving.cancel()
     await send(leader)
     assert not await leader.take(consumer)
-    leader.node.meta.directory.level = 4
-    with pytest.raises(Refused, match="upgrade every node"):
-        await send(leader)
 
 
-@pytest.mark.parametrize(("level", "kept"), [(5, TESTS_KEPT), (4, 0)])
-async def test_other_attempts_do_not_displace_those_of_the_last_tests(leader, level, kept):
-    leader.node.meta.directory.level = level
+async def test_other_attempts_do_not_displace_those_of_the_last_tests(leader):
+    kept = TESTS_KEPT
     tests = [f"{TEST_KEY_PREFIX}{i}" for i in range(5)]
     for keys in tests, ["old"] * ATTEMPTS_KEPT, ["new"] * ATTEMPTS_KEPT:
         await leader.admin(

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import islice
 
 import grpc
 from google.protobuf.timestamp_pb2 import Timestamp
-from spillway.broker.core import features
 from spillway.broker.core.erasure import ErasureRecord
 from spillway.broker.core.shard.erasure_changes import Moment
 from spillway.broker.core.shard.erasures import RECORD_MS, named_by
@@ -45,10 +45,6 @@ SCAN_ROWS = 128
 # A scan may find nothing for long, so a call stops scanning well before its timeout, CALL_SECONDS.
 SCAN_SECONDS = 0.5
 CALL_SECONDS = 5.0
-
-
-class _TooOld(Unavailable):
-    """A process runs a version without the ReadFeed call."""
 
 
 class Feed:
@@ -86,15 +82,8 @@ class Feed:
                 pb.ReadFeedRequest(places=[places[number - 1] for number in shards], limit=limit),
             )
 
-        try:
-            responses, _ = await ask_leaders(self._leaders, numbers, ask, RequiredShards.ALL)
-            await self._prove(responses)
-        except _TooOld:
-            if self._context.feature(features.ERASURE):
-                raise
-            # A cluster below that feature level has no erasures. This is checked only after asking,
-            # because this node's level may be out of date.
-            return ListErasuresResponse(), cursor
+        responses, _ = await ask_leaders(self._leaders, numbers, ask, RequiredShards.ALL)
+        await self._prove(responses)
 
         # Parsing joined protobuf messages merges them: the lists add up, and `more` is set if any
         # has it.
@@ -118,19 +107,16 @@ class Feed:
         )
         # A request without places asks only for the process's terms.
         calls = [asyncio.create_task(self._at(process, pb.ReadFeedRequest())) for process in others]
-        failure = None
         try:
             for call in asyncio.as_completed(calls):
-                try:
+                with suppress(Unavailable):
                     votes.count(await call)
-                except Unavailable as error:
-                    failure = error if isinstance(error, _TooOld) else failure
                 if not votes.missing:
                     return
         finally:
             await cancel_all(calls)
         if votes.missing:
-            raise failure or Unavailable(
+            raise Unavailable(
                 f"shard {min(votes.missing)} has no leader that a majority of its replicas follows"
             )
 
@@ -142,8 +128,7 @@ class Feed:
                 process, self._links.to(process).erasure.ReadFeed(request, timeout=CALL_SECONDS)
             )
         except grpc.aio.AioRpcError as error:
-            kind = _TooOld if error.code() is grpc.StatusCode.UNIMPLEMENTED else Unavailable
-            raise kind(f"{process} did not list its erasures: {error.details()}") from None
+            raise Unavailable(f"{process} did not list its erasures: {error.details()}") from None
 
     async def here(self, request: pb.ReadFeedRequest) -> pb.ReadFeedResponse:
         """Reads some shards of this process. Raises Unavailable if it does not lead one."""

@@ -16,7 +16,7 @@ from itertools import islice
 from typing import TypeVar
 
 from msgspec.structs import replace
-from spillway.broker.core import erasure, features, rows
+from spillway.broker.core import erasure, rows
 from spillway.broker.core.admission import prices
 from spillway.broker.core.entry import PutSettings
 from spillway.broker.core.policy import owner_of
@@ -192,8 +192,6 @@ class Steps:
 
     def warehouses_of(self, tenant: str) -> dict[int, list[Subject]]:
         """Returns the subjects under which erasures keep track of a tenant's tables, by shard."""
-        if not self._meta.feature(features.SYNCS):
-            return {}
         return warehouse_subjects(self._meta.directory, tenant, self._context.config.shards)
 
     async def _at(
@@ -455,13 +453,7 @@ class Steps:
         await led.propose()
         async for page in led.pages(self._finder(led, tenant, []).redactions()):
             if page:
-                await led.propose(
-                    erasure.Redact(name, order, list(page))
-                    if self._meta.feature(features.REDACTIONS)
-                    else erasure.Remove(
-                        name, order, attempts=[(subject, attempt) for subject, attempt, _ in page]
-                    )
-                )
+                await led.propose(erasure.Redact(name, order, list(page)))
 
     async def _remove_tenant(self, led: LedShard, tenant: str, order: erasure.Order) -> None:
         """Removes what a whole tenant has besides messages: settings, lists of retained messages,

@@ -13,7 +13,6 @@ import logging
 from contextlib import suppress
 from itertools import islice
 
-from spillway.broker.core import features
 from spillway.broker.core.directory import ColocationItem, Directory
 from spillway.broker.core.directory.items import encode_item
 from spillway.broker.core.queue_names import DestinationName, encode_destination
@@ -90,7 +89,6 @@ class Mover:
         return (
             self._meta.leading
             and self._checked_version != (directory.routes_revision, len(directory.destinations))
-            and self._meta.feature(features.COLOCATION)
             and self._context.clock.monotonic() >= self._again_at
         )
 

@@ -14,7 +14,7 @@ from collections.abc import Collection
 
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.services.diagnosis.rule_warnings import several_path_warnings
-from spillway.contract.field_paths import is_path, paths_of_rule
+from spillway.contract.field_paths import paths_of_rule
 from spillway.contract.http.customers import is_rule_part, operator_paths, rule_part
 from spillway.contract.http.fields import HIDDEN, RULE_LISTS
 from spillway.contract.http.sealed import clear_size
@@ -51,11 +51,6 @@ def check_field_rules(field: str, http: Endpoint | HttpTarget) -> None:
 def has_rules(http: Endpoint | HttpTarget) -> bool:
     """Returns whether a key is needed. An ordering key that repeats a dropped value is hashed."""
     return bool(http.drop_fields or http.hash_fields)
-
-
-def has_joined_paths(http: Endpoint | HttpTarget) -> bool:
-    """Returns whether a rule can be read only as several paths, which version 0.7.0 cannot do."""
-    return not all(is_path(rule) for name in RULE_LISTS for rule in getattr(http, name))
 
 
 def several_paths(field: str, http: Endpoint | HttpTarget) -> list[str]:

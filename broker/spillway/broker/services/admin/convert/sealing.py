@@ -12,29 +12,21 @@ by the beginning of its sealed text (`key.head`), which has a fingerprint and is
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-from contextlib import suppress
+from collections.abc import Collection
 from typing import TYPE_CHECKING, TypeVar
 
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
-from spillway.broker.core import features
 from spillway.broker.core.tenant_settings import FIELD_RULES, TenantSettings
-from spillway.broker.errors import RequestError, Unavailable
+from spillway.broker.errors import RequestError
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
-from spillway.broker.services.admin.convert.field_rules import has_joined_paths, keep_hash_key
+from spillway.broker.services.admin.convert.field_rules import keep_hash_key
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
 from spillway.broker.services.rpc.wrapper_values import with_value_names
 from spillway.contract.http.guard import (
-    BORROWED_CLIENT,
-    BORROWED_LEVEL,
-    LEVEL,
-    PLAIN_LEVEL,
     SEALED_SECRETS,
-    WRAPPER_VALUES,
     add_guard,
-    has_plain_secret,
     needs,
     remove_guard,
     says,
@@ -63,12 +55,8 @@ class Sealer:
     """Turns a checked target or endpoint into its stored form: with sealed secrets, the expiry
     times (ends) of signing secrets, an external id for AWS, and guards."""
 
-    def __init__(
-        self, public_key: str, require: Callable[[int, str], None], roles: AwsRoles
-    ) -> None:
-        """`public_key` is the node's setting; if it is empty, secrets are stored as they come.
-        `require` raises Unavailable if the cluster is below a feature level."""
-        self._require = require
+    def __init__(self, public_key: str, roles: AwsRoles) -> None:
+        """`public_key` is the node's setting; if it is empty, secrets are stored as they come."""
         self.roles = roles
         self._key: PublicKey | None = None
         if public_key:
@@ -92,11 +80,8 @@ class Sealer:
         http = self._stored("destination.http", Owner(wanted.name), new, old)
         stored = stored_http(http)
         # Nodes cannot read a sealed wrapper, so the names of the values that it uses are noted
-        # beside it. Until the feature level allows that, nodes assume that a sealed wrapper reads
-        # all declared values.
-        with suppress(Unavailable):
-            self._require(features.WRAPPER_NOTES, "")
-            stored = with_value_names(stored, wanted.http, None if before is None else before.http)
+        # beside it.
+        stored = with_value_names(stored, wanted.http, None if before is None else before.http)
         return replace(wanted, http=stored)
 
     def tenant(
@@ -149,8 +134,7 @@ class Sealer:
         external_id: str = "",
     ) -> H:
         """Returns a checked target or endpoint as it is stored in the place of `before`. Raises
-        RequestError, or Unavailable during an upgrade: with a key, no secret is ever stored in
-        clear."""
+        RequestError."""
         # `add_guard` leaves an existing entry alone, so an old one would go on naming the features
         # of the old version.
         remove_guard(http)
@@ -160,12 +144,6 @@ class Sealer:
         # This overwrites any external id in the request, with which a caller could use another's
         # AWS role.
         self.roles.assign(owner, http, before, external_id)
-        if has_plain_secret(http):
-            self._require(
-                PLAIN_LEVEL, f"{field}.signing_secrets: plain secrets cannot be stored yet: "
-            )
-        if has_joined_paths(http):
-            self._require(features.JOINED_PATHS, f"{field}: give each field rule only one path: ")
         if self._key is not None or has_sealed(http.SerializeToString()):
             if (count := listed_secrets(http)) > SEALED_MAX:
                 raise RequestError(
@@ -187,14 +165,6 @@ class Sealer:
 
         # These are the features in use that older programs lack.
         new_features = needs(http)
-        if SEALED_SECRETS in new_features:
-            self._require(features.SEALED, "secrets cannot be sealed yet: ")
-        if WRAPPER_VALUES in new_features:
-            self._require(LEVEL, f"{field}.batch.wrapper: it cannot refer to secrets yet: ")
-        if BORROWED_CLIENT in new_features:
-            self._require(
-                BORROWED_LEVEL, f"{field}.oauth2: it cannot use the destination's client yet: "
-            )
         # The guard makes an older dispatcher send nothing, where it would ignore new fields or send
         # sealed text as the secret. The next change also learns from it that sealed secrets are
         # stored.

@@ -150,16 +150,6 @@ def add_patterns(tenant: pb.Tenant, settings: TenantSettings) -> None:
         )
 
 
-def has_patterns(settings: TenantSettings) -> bool:
-    """Returns whether a tenant chooses events by a pattern anywhere."""
-    return any(
-        map(
-            patterns_in,
-            (settings.filter, *(subscription.filter for subscription in settings.subscriptions)),
-        )
-    )
-
-
 def etag_of(settings: TenantSettings) -> str:
     """Returns the etag of stored settings."""
     return f"{settings.etag:x}"

@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from msgspec.structs import replace
-from spillway.broker.core import features
 from spillway.broker.core.directory import Destination
 from spillway.broker.core.queue_names import Subject
 from spillway.broker.core.rows import encode_settings
@@ -51,7 +50,7 @@ class BacklogChanges:
         choosing = [
             item.subject for item in items if masks_choice or item.given.events or item.given.filter
         ]
-        if not (choosing and self._meta.feature(features.LATER_EVENTS)):
+        if not choosing:
             return items
         # These trials have no filter, and only measure the backlogs. Every shard must respond: with
         # a time that is too early or 0, `core.earlier_filters` would not protect the missing
@@ -78,8 +77,7 @@ class BacklogChanges:
             and "http.mapping.filter" in _risky_fields(item, change)
         ]
         if request.validate_only or refiltered:
-            later_only = not request.delete_waiting and self._meta.feature(features.LATER_EVENTS)
-            await self._describe(items, changes, paths, later_only)
+            await self._describe(items, changes, paths, later_only=not request.delete_waiting)
         for item, change in () if request.delete_waiting else refiltered:
             if change.backlog.waiting or change.backlog.incomplete:
                 raise RequestError(
@@ -146,7 +144,7 @@ class BacklogChanges:
                     removed_max=0
                     if spared
                     else result.removed + max(0, result.waiting - result.examined),
-                    can_be_kept=by_choice and self._meta.feature(features.LATER_EVENTS),
+                    can_be_kept=by_choice,
                 )
             )
             if change.backlog.removed_max or (incomplete and not spared):
