@@ -806,6 +806,10 @@ def decoders() -> list[Decoder]:
             plain(_filter_text),
             (FilterError,),
             tuple(text.encode() for text in FILTERS),
-            ("spillway.contract.filters", "spillway.contract.filter_syntax"),
+            (
+                "spillway.contract.filters",
+                "spillway.contract.filter_syntax",
+                "spillway.contract.respelling",
+            ),
         ),
     ]

@@ -1,12 +1,13 @@
 """Checks the text of a filter before it is compiled, and estimates what it costs to evaluate. Pure.
 
 A filter is a CEL expression that runs on the broker's only thread, and cannot be interrupted. Basic
-filters use only the small subset of CEL that `BasicChecker` allows. Their engine offers no syntax
-tree, so the checks here work on tokens:
+filters use only a small subset of CEL, whose cost follows from their tokens. That is much faster
+than checking types and walking a syntax tree, so they may be longer than other filters.
 
 - `Tokens` splits the text, and refuses one that is too long or nests too deep.
 - `BasicChecker` also allows only known variables and functions, bounds the loops (CEL's macros) and
-  the regular expressions, and finds out which headers the filter reads.
+  the regular expressions, and finds out which headers the filter reads. It must go on accepting
+  what it accepts, at no higher cost: such filters are stored, and other bounds would refuse them.
 """
 
 from __future__ import annotations
@@ -22,34 +23,20 @@ MACROS_MAX = 4  # all, exists, exists_one; none within another
 # Elements that macros work through, times the tokens that are evaluated for each.
 STEPS_MAX = 20_000
 HEADERS_MAX = 256  # of a message, for filters that look at all headers
-REGEX_COST_MAX = 1000  # for all regular expressions of a filter; see _regex_cost
+REGEX_SIZE_MAX = 1000  # for all regular expressions of a filter; see _regex_size
 VARIABLES = ("headers", "tenant", "key", "id")
 MACROS = frozenset(("all", "exists", "exists_one", "existsOne"))
-METHODS = MACROS | frozenset(
-    (
-        "size",
-        "contains",
-        "startsWith",
-        "endsWith",
-        "matches",
-        "getFullYear",
-        "getMonth",
-        "getDate",
-        "getDayOfMonth",
-        "getDayOfWeek",
-        "getDayOfYear",
-        "getHours",
-        "getMinutes",
-        "getSeconds",
-        "getMilliseconds",
-    )
+_TIME_GETTER = re.compile(
+    r"get(?:FullYear|Month|Date|DayOf(?:Month|Week|Year)|Hours|Minutes|Seconds|Milliseconds)"
 )
+_METHODS = frozenset(("size", "contains", "startsWith", "endsWith", "matches"))
 _SEARCHING = frozenset(("contains", "startsWith", "endsWith", "in"))
-FUNCTIONS = frozenset(
+_FUNCTIONS = frozenset(
     ("has", "size", "int", "uint", "double", "string", "bytes", "timestamp", "duration")
 )
 # The functions that neither loop nor return more than their arguments hold.
-_FLAT = (METHODS - MACROS) | FUNCTIONS | {"in", "type", "dyn"}
+_FLAT = _METHODS | _FUNCTIONS | {"in", "type", "dyn"}
+_KEYWORDS = ("true", "false", "null", "in")
 
 _TOKEN = re.compile(
     r"""
@@ -85,15 +72,6 @@ class _Token(NamedTuple):
     at: int
 
 
-class _Macro(NamedTuple):
-    """Locates a call of a CEL macro among the tokens of a filter."""
-
-    start: int  # index of the first token of what it iterates over
-    open: int  # index of its opening bracket
-    end: int  # index of the bracket that closes it
-    variable: str
-
-
 class Tokens:
     """Splits an expression into tokens. Raises FilterError if it is too long, or nests too deep."""
 
@@ -109,10 +87,9 @@ class Tokens:
         """Returns whether the expression has only these variables, no loops, and only functions
         whose result is no larger than their arguments."""
         return all(
-            token.text in _FLAT
+            token.text in _FLAT or _TIME_GETTER.fullmatch(token.text)
             if self._called(i)
-            else self._text(i - 1) == "."
-            or token.text in (*variables, "true", "false", "null", "in")
+            else self._text(i - 1) == "." or token.text in (*variables, *_KEYWORDS)
             for i, token in enumerate(self.tokens)
             if token.kind == "name"
         )
@@ -191,174 +168,115 @@ class Tokens:
 
 
 class BasicChecker(Tokens):
-    """Checks an expression in the basic subset before it is compiled. Raises FilterError.
+    """Checks that an expression is in the basic subset. Raises FilterError.
 
     Attributes:
         headers: the names of the headers that it reads, or None if it may read any.
         scans: whether it searches their values with macros or regular expressions.
-        patterns: its regular expressions, as they are written.
-        cost: the most microseconds that one evaluation takes.
+        patterns: its regular expressions.
+        cost: the microseconds that count against the limits for filters. They cover one evaluation
+            with short headers.
+        per_byte: the most microseconds that each byte of a message's headers adds to that.
         never: why it fails on every message, or "".
+
+    The factors in the costs are fitted to measurements on a processor of 2023.
     """
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
         self.never = ""
         self.patterns: list[str] = []
-        self.macros = [m for i in range(len(self.tokens)) if (m := self._macro(i)) is not None]
-        self._check_macros()
-
-        names: set[str] = set()
-        self.headers: set[str] | None = names
+        self.headers: set[str] | None = set()
+        self._loops = self._steps = self._passes = 0
+        # The last macro: its variable, the index of its closing bracket, and its iterations.
+        self._variable, self._loop_end, self._iterations = "", -1, 1
+        additions = sum(token.text == "+" for token in self.tokens)
+        self._cost = 40 + 0.6 * len(self.tokens) + 25 * additions
         for i, token in enumerate(self.tokens):
-            if token.kind != "name":
-                continue
-            self._check_name(i)
-            if token.text == "headers" and self._text(i - 1) != "." and self.headers is not None:
-                name = self._header(i)
-                if name is None:
-                    self.headers = None
-                else:
-                    names.add(name)
+            if token.text == "?" and self._text(i - 1) in (".", "[", "{", ","):
+                self._fail(token, "optional values are not basic")
+            if token.kind == "name":
+                self._check_name(i)
+                self._passes += self._iterations if i < self._loop_end else 1
 
-        regex_cost = sum(_regex_cost(p) for p in self.patterns)
-        self.cost = self._cost(regex_cost)
-        if regex_cost > REGEX_COST_MAX:
-            raise FilterError(
-                f"its regular expressions are too costly ({regex_cost}; at most {REGEX_COST_MAX}): "
-                "they are compiled for every message; use fewer classes like \\w and smaller "
-                "repetitions"
-            )
-        self.scans = bool(self.macros or self.patterns)
-
-    def _cost(self, patterns: int) -> int:
-        """Returns about how many microseconds the filter takes for the worst message, on a
-        processor of 2023. `patterns` is the cost of its regular expressions.
-
-        The factors are measured. For example, searching 16 KiB of text takes 6, and copying all
-        headers takes 200, which happens wherever the expression uses them as a whole.
-        """
-        uses_of_all_headers = sum(
-            token.text == "headers"
-            and self._text(i - 1) != "."
-            and self._text(i + 1) not in (".", "[")
-            and self._text(i - 1) != "in"
-            for i, token in enumerate(self.tokens)
-        )
-        cost = (
-            40
-            + 0.6 * len(self.tokens)
-            + 200 * uses_of_all_headers
-            + 25 * sum(token.text == "+" for token in self.tokens)
-            + 4 * patterns
-        )
-        for macro in self.macros:
-            searches = sum(self._text(i) in _SEARCHING for i in range(macro.open, macro.end))
-            cost += self._elements(macro) * (0.1 * (macro.end - macro.open) + 6 * searches)
-            cost += 1200 * (self._text(macro.start) == "headers")
-        return round(cost)
-
-    def _elements(self, macro: _Macro) -> int:
-        """Returns how many elements a macro works through at most."""
-        if self._text(macro.start) != "[":
-            return HEADERS_MAX
-        return 1 + sum(self._text(i) == "," for i in range(macro.start, macro.open))
-
-    def _macro(self, i: int) -> _Macro | None:
-        """Returns the macro that a token names, or None."""
-        token = self.tokens[i]
-        if not (self._called(i) and token.text in MACROS and self._text(i - 1) == "."):
-            return None
-        if not (self._is(i + 2, "name") and self._text(i + 3) == ","):
-            self._fail(token, f"{token.text} takes a variable and a condition on it")
-        variable = self._text(i + 2)
-        if variable in VARIABLES or variable in ("true", "false", "null", "in"):
-            self._fail(self.tokens[i + 2], f"{variable!r} is already defined")
-
-        # What the macro iterates over ends just before the dot. It must be a list literal, whose
-        # bracket does not index some other value, or `headers`. Otherwise `start` becomes -1.
-        start = i - 2
-        if self._text(start) == "]" and self._is(start, "operator"):
-            start = self.partner[start]
-            before = self.tokens[start - 1] if start else None
-            if (
-                before is not None
-                and (before.kind != "operator" or before.text in (")", "]", "}", "."))
-                and before.text != "in"
-            ):
-                start = -1
-        elif self._text(start) != "headers" or self._text(start - 1) == ".":
-            start = -1
-        if start < 0:
-            self._fail(token, f"{token.text} can only iterate over headers or a list literal")
-        return _Macro(start, i + 1, self.partner[i + 1], variable)
-
-    def _check_macros(self) -> None:
-        if len(self.macros) > MACROS_MAX:
-            raise FilterError(
-                f"uses {', '.join(sorted(MACROS))} {len(self.macros)} times in total; the limit "
-                f"is {MACROS_MAX}"
-            )
-
-        steps = 0
-        for macro in self.macros:
-            if any(other.start < macro.start and macro.end <= other.end for other in self.macros):
-                self._fail(
-                    self.tokens[macro.open - 1], "all, exists and exists_one cannot be nested"
-                )
-            steps += self._elements(macro) * (macro.end - macro.open)
-        if steps > STEPS_MAX:
-            raise FilterError(
-                f"its macros may take {steps} steps, but the limit is {STEPS_MAX}; use shorter "
-                "lists and conditions"
-            )
+        regex_size = sum(map(_regex_size, self.patterns))
+        if regex_size > REGEX_SIZE_MAX or self._loops > MACROS_MAX or self._steps > STEPS_MAX:
+            raise FilterError("its loops or regular expressions are too large")
+        self.scans = bool(self._loops or self.patterns)
+        self.cost = round(self._cost + 4 * regex_size)
+        # Each name may stand for a pass over the headers, which each addition may make longer. A
+        # regular expression may have to try all its parts at each byte.
+        self.per_byte = (0.002 * self._passes + 0.02 * regex_size) * (1 + additions)
 
     def _check_name(self, i: int) -> None:
         token = self.tokens[i]
-        name = token.text
-        member = self._text(i - 1) == "." and self._is(i - 1, "operator")
-        if member and not (
-            self._is(i - 2, "name")
-            or self._is(i - 2, "string")
-            or self._is(i - 2, "number")
-            or self._text(i - 2) in (")", "]", "}")
-        ):
+        name, is_member = token.text, self._text(i - 1) == "."
+        if is_member and not self._ends_value(i - 2):
             self._fail(token, "unexpected '.'")
-        if self._text(i + 1) == "{" and self._is(i + 1, "operator"):
+        if self._text(i + 1) == "{":
             self._fail(token, "message literals are not supported")
 
-        if self._called(i):
-            if name == "in":
-                return
-            known = METHODS if member else FUNCTIONS
-            if name not in known:
-                self._fail(
-                    token,
-                    f"there is no {'method' if member else 'function'} {name}; use one of "
-                    f"{', '.join(sorted(known))}",
-                )
-            if name == "matches":
-                self._pattern(i)
-            elif name.startswith("get") and self.partner[i + 1] != i + 2:
+        if name == "in" or not self._called(i):
+            is_local = name == self._variable and i < self._loop_end
+            if not (is_member or is_local or name in (*VARIABLES, *_KEYWORDS)):
+                self._fail(token, f"there is no variable {name}")
+            if name == "headers" and not is_member:
+                self._note_headers(i)
+        elif is_member and name in MACROS:
+            self._note_loop(i)
+        elif is_member and name == "matches":
+            self._note_pattern(i)
+        elif is_member and _TIME_GETTER.fullmatch(name):
+            if self._text(i + 2) != ")":
                 self.never = f"{name} takes no time zone: times are in UTC, durations have none"
-        elif (
-            not member
-            and name not in VARIABLES
-            and name not in ("true", "false", "null", "in")
-            and not any(m.variable == name and m.open < i < m.end for m in self.macros)
-        ):
-            self._fail(
-                token, f"there is no variable {name}; the variables are {', '.join(VARIABLES)}"
-            )
+        elif name not in (_METHODS if is_member else _FUNCTIONS):
+            self._fail(token, f"{name} is not a basic function")
 
-    def _pattern(self, i: int) -> None:
+    def _ends_value(self, i: int) -> bool:
+        if self._is(i, "operator"):
+            return self._text(i) in (")", "]", "}")
+        return self._text(i) not in ("", "in")
+
+    def _note_loop(self, i: int) -> None:
+        """Checks a macro. It must iterate over `headers` or a list literal, and cannot be nested in
+        another, so that the number of its iterations is known."""
+        start = self.partner[i - 2] if self._text(i - 2) == "]" else i - 2
+        over_headers = self._text(start) == "headers" and self._text(start - 1) != "."
+        over_list = self._text(start) == "[" and not self._ends_value(start - 1)
+        if not (over_headers or over_list) or start < self._loop_end:
+            self._fail(self.tokens[i], "this loop is nested, or not over headers or a list literal")
+        self._variable, self._loop_end = self._text(i + 2), self.partner[i + 1]
+        if self._variable in (*VARIABLES, *_KEYWORDS) or self._text(i + 3) != ",":
+            self._fail(self.tokens[i], "a loop takes a new variable and a condition on it")
+
+        commas = sum(token.text == "," for token in self.tokens[start:i])
+        self._iterations = HEADERS_MAX if over_headers else 1 + commas
+        body = self.tokens[i + 1 : self._loop_end]
+        searches = sum(token.text in _SEARCHING for token in body)
+        self._loops += 1
+        self._steps += self._iterations * len(body)
+        self._cost += self._iterations * (0.1 * len(body) + 6 * searches) + 1200 * over_headers
+
+    def _note_pattern(self, i: int) -> None:
         """Notes the regular expression of a call of matches. It must be one string, so that its
         cost is known."""
-        if self.partner[i + 1] != i + 3 or not self._is(i + 2, "string"):
-            self._fail(self.tokens[i], "matches takes one string literal")
-        if any(m.open < i < m.end for m in self.macros):
-            self._fail(self.tokens[i], "matches cannot be used inside all, exists or exists_one")
-        self.patterns.append(self._text(i + 2))
+        literal = _LITERAL.fullmatch(self._text(i + 2))
+        if not literal or self.partner[i + 1] != i + 3 or i < self._loop_end:
+            self._fail(self.tokens[i], "matches takes one string literal, outside of loops")
+        pattern = literal["body"]
+        if literal["prefix"].lower() != "r":
+            if re.search(r"""\\[^\\'"]""", pattern.replace("\\\\", "")):
+                self._fail(self.tokens[i], "a regular expression with escapes is written as r'…'")
+            pattern = re.sub(r"(?s)\\(.)", r"\1", pattern)
+        self.patterns.append(pattern)
+
+    def _note_headers(self, i: int) -> None:
+        if (name := self._header(i)) is None:
+            self.headers = None
+        elif self.headers is not None:
+            self.headers.add(name)
+        if self._text(i + 1) not in (".", "[") and self._text(i - 1) != "in":
+            self._cost += 200  # for a use of all headers as one value
 
     def _header(self, i: int) -> str | None:
         """Returns the name of the one header that the token `headers` at index `i` reads, by a dot,
@@ -390,82 +308,40 @@ def _literal_text(literal: str) -> str | None:
     return match["body"]
 
 
-# Matches one element of a regular expression. "wide" and "narrow" are classes with very many and
-# with fewer Unicode characters.
+# Matches one element of a regular expression: an escape, a set, a count, flags, the opening of a
+# group, or a character.
 _ATOM = re.compile(
-    r"""
-    (?P<wide>\\(?:[wW]|[pP](?:\{[^}]*\}|[A-Za-z])))
-  | (?P<narrow>\\(?:[dDsSB]|b(?:\{[a-z-]+\})?))
-  | \\(?:[xuU](?:\{[0-9A-Fa-f]*\}|[0-9A-Fa-f]{2,8})|[\s\S])
-  | (?P<group>\((?:\?(?:P?<[A-Za-z_][A-Za-z0-9_.]*>|(?P<flags>[a-zA-Z-]*)(?P<end>[:)])))?)
-  | (?P<set>\[\^?\]?)
-  | (?P<close>[)\]])
-  | \{\ *(?P<least>[0-9]{0,9})\ *(?P<range>,\ *(?P<most>[0-9]{0,9})\ *)?\}
-  | (?P<repeat>[*+?])
-  | (?P<brace>[{}])
-  | (?P<dot>\.)
-  | [\s\S]
-""",
-    re.VERBOSE,
+    r"""(?sx) \\[pPxuUb]\{\w*\} | \\[pP]?. | \[\^?\]?(?:\[:\^?[a-z]+:\]|\\.|[^\]\\])*\]?
+      | \{\ *[0-9]{1,9}\ *(?:,\ *[0-9]{0,9}\ *)?\} | \(\?(?:[a-zA-Z-]*[:)]|P?<[\w.]*>) | ."""
 )
 
 
-def _regex_cost(literal: str) -> int:
+def _regex_size(pattern: str) -> int:
     """Returns about how large a regular expression becomes when it is compiled. Characters count 1,
-    sets 10, classes up to 300, as Unicode has many characters in them, and repetitions as often as
-    they repeat. Raises FilterError for what it does not understand."""
-    match = _LITERAL.fullmatch(literal)
-    if match is None or match["prefix"].lower() not in ("", "r"):
-        raise FilterError(f"{literal[:64]} is not a regular expression")
-    pattern = match["body"]
-    if not match["prefix"]:
-        if re.search(r"""\\[^\\'"]""", pattern.replace("\\\\", "")):
-            raise FilterError(
-                f"a regular expression with escapes is written as r'…': {literal[:64]}"
-            )
-        pattern = re.sub(r"\\([\s\S])", r"\1", pattern)
-
-    costs = [0]  # of the whole, and of the groups and sets that are open
-    sets = 0  # how many of those are sets
-    last = 0  # cost of the last atom, which a repetition repeats
-    factor = 1  # ignoring case doubles the size
-    for atom in _ATOM.finditer(pattern):
-        # For a group or a counted repetition, the last group that matched may be one of its parts.
-        kind = (
-            atom.lastgroup
-            if atom.lastgroup not in ("flags", "end", "range", "most")
-            else ("group" if atom["group"] else "least")
-        )
-        if kind == "set" or (kind == "group" and not sets and atom["end"] != ")"):
-            costs.append(10 if kind == "set" else 1)
-            sets += kind == "set"
-            last = 1
-        elif kind == "close" and len(costs) > 1 and (atom.group() == "]") == bool(sets):
-            last = costs.pop()
-            costs[-1] += last
-            sets -= sets > 0
-        elif kind == "least" and not sets:
-            times = max(int(atom["least"] or 0), int(atom["most"] or 0)) + (
-                1 if atom["range"] and not atom["most"] else 0
-            )
-            costs[-1] += last * max(0, times - 1)
-            last *= max(1, times)
-        elif kind == "repeat" and not sets:
-            costs[-1] += 1
-        elif kind == "brace" and not sets:
-            raise FilterError(
-                f"a literal brace in a regular expression must be written as [{atom['brace']}]"
-            )
+    sets 10, classes up to 300, and repetitions as often as they repeat."""
+    sizes = [0]  # of the whole, and of the groups that are open
+    last = 0  # the size of the last atom, which a repetition repeats
+    for atom in _ATOM.findall(pattern):
+        if atom == r"\Q":  # It changes the meaning of the atoms that follow.
+            return REGEX_SIZE_MAX + 1
+        if atom[0] == "{" and atom != "{":
+            times = max(1, *map(int, re.findall("[0-9]+", atom)))
+            sizes[-1] += last * (times - 1)
+            last *= times
+        elif atom in "*+?":
+            sizes[-1] += 1
+        elif atom[0] == "(":
+            sizes += [] if atom[-1] == ")" else [1]
         else:
-            last = {"wide": 300, "narrow": 50, "dot": 10}.get(kind or "", len(atom.group()))
-            costs[-1] += last
+            last = sizes.pop() if atom == ")" and len(sizes) > 1 else _atom_size(atom)
+            sizes[-1] += last
+    ignores_case = re.search(r"\(\?[a-z-]*i", pattern)
+    return sum(sizes) * (2 if ignores_case else 1)
 
-        if kind == "group" and not sets and atom["flags"]:
-            if not re.fullmatch(r"[ism]*(-[ism]*)?", atom["flags"]):
-                raise FilterError(
-                    f"the flags {atom['flags']!r} are not supported in regular expressions; use "
-                    "i, s or m"
-                )
-            if "i" in atom["flags"]:
-                factor = 2
-    return sum(costs) * factor
+
+def _atom_size(atom: str) -> int:
+    if atom[0] == "[":
+        return 10 + sum(map(_atom_size, _ATOM.findall(atom[1:-1].lstrip("^]").replace("[", "a"))))
+    if re.match(r"\\[wWpP]", atom):
+        return 300
+    return 50 if re.match(r"\\[dDsSbB]", atom) else 10 if atom == "." else len(atom)

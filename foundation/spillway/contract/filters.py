@@ -4,12 +4,13 @@ A filter is an expression in CEL, the Common Expression Language, over `headers`
 and `id`. It runs on the broker's only thread, for every message of its route, and reads what
 tenants wrote. So its cost is bounded when it is compiled.
 
-There are two engines, because the newer one would change some results of older filters:
+Filters are in the language of mappings, and run on its engine. Their cost is bounded in two ways:
 
-- The basic subset of CEL, which filters had up to 0.5, is checked by `filter_syntax`. It refuses an
-  expression that nests too deep, iterates too often, or has a regular expression that is large or
-  not a literal. Regular expressions take linear time, but are compiled for every message.
-- Any other text is in the language of mappings, and `contract.mapping.inline` bounds it.
+- Most filters are basic: they use only the subset of CEL that `filter_syntax` knows. It bounds them
+  from their tokens and from the size of each message's headers.
+- Any other filter is type-checked, and `contract.mapping.inline` bounds it from its syntax tree.
+
+A node loads the engine only when it meets the first expression.
 
 A filter gets only the headers that it names. One that reads all headers fails on a message with
 very many.
@@ -21,10 +22,8 @@ not see. Names are looked up in a set, and patterns are tried one by one.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
 
 from spillway.contract.event_names import (
     WILDCARD,
@@ -36,8 +35,9 @@ from spillway.contract.event_names import (
 )
 from spillway.contract.filter_syntax import HEADERS_MAX, BasicChecker, Tokens
 from spillway.contract.filter_syntax import FilterError as FilterError
-from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.contract.mapping.errors import MappingError
+from spillway.contract.mapping.json_values import JSON, PATIENCE
+from spillway.contract.respelling import respelled
 from spillway.primitives.bounded_map import BoundedMap
 from spillway.v1.counts_pb2 import (
     DROP_REASON_FILTER,
@@ -54,38 +54,35 @@ PASSES = DROP_REASON_UNSPECIFIED
 BASIC_LEVEL, WHOLE_LEVEL = 1, 6
 # The most characters of headers that a filter may search with macros or regular expressions.
 SCAN_BYTES_MAX = 16 << 10
+HEADER_BYTES = 128  # Handling one more header takes as long as searching this many bytes.
 TOKENS_MAX = 512  # of a filter beyond the subset, as each takes longer to compile
 # The microseconds that a filter with only event names takes, nearly all to parse the message.
 EVENTS_COST = 40
 WILDCARDS_PER_MICROSECOND = 2  # the speed at which patterns of event names are matched
-ERROR_CHARS_MAX = 300
-# Limits the memory of the filters that stay compiled. A usual one takes 3 KB, and the largest 300
+# Limits the memory of the filters that stay compiled. A usual one takes 5 KB, and the largest 600
 # KB.
-COMPILED_BYTES_MAX = 128 << 20
-
-_PARSER_ERROR = re.compile(r"ERROR: <input>:(\d+):(\d+): (.*)")
-# All names have been checked before, so this error of the engine means wrong arguments.
-_NO_OVERLOAD = re.compile(r"Undefined variable or function: '(\w+)'")
-_NOT_FILTER_ERRORS = (KeyboardInterrupt, SystemExit, MemoryError)
+COMPILED_BYTES_MAX = 256 << 20
 
 
 class Filter:
     """A compiled filter.
 
     Attributes:
-        cost: the most microseconds that one evaluation takes.
+        cost: the microseconds that count against the limits for filters. A basic filter takes
+            longer if the headers that it reads are long.
+        last_cost: the most microseconds that the last evaluation has taken, even if it failed.
         size: about how many bytes of memory it takes.
         unpaid: about how many microseconds compiling took, until a caller charges them to somebody.
 
-    The factors in the formulas for these three are fitted to measurements.
+    The factors in the formulas for these are fitted to measurements.
     """
 
     def __init__(self, text: str) -> None:
         """Checks and compiles an expression. Raises FilterError."""
         self.text = text
-        # Why it fails on every message. Stored routes with such a filter stay valid.
-        self.never = ""
         self.level = BASIC_LEVEL  # from which on all nodes can evaluate it
+        self._per_byte, self._own_bytes = 0.0, 0
+        self._unchecked = ""  # a basic expression that has not passed `check` yet
         events, expression = choice_in(text)
         self.events = frozenset(events)  # the names and patterns that it takes; empty: all
         self.patterns = tuple(patterns_in(text))  # those of them that are patterns
@@ -101,6 +98,7 @@ class Filter:
                 sum(pattern.count(WILDCARD) + 1 for pattern in self.patterns)
                 // WILDCARDS_PER_MICROSECOND
             )
+        self.last_cost = self.cost
 
     def _compile_expression(self, text: str) -> None:
         try:
@@ -114,45 +112,48 @@ class Filter:
             self._compile_full(text, tokens)
 
     def _compile_full(self, text: str, tokens: int) -> None:
-        # A node loads that engine only if it needs it.
-        from spillway.contract.mapping.inline import MessageFilter
+        from spillway.contract.mapping.inline import bound_of_filter, checked_filter
 
         try:
-            program = MessageFilter(text, HEADERS_MAX, SCAN_BYTES_MAX)
+            self._expression = checked_filter(text)
+            self._header_names, self.cost = bound_of_filter(
+                self._expression, HEADERS_MAX, SCAN_BYTES_MAX
+            )
         except MappingError as error:
             raise FilterError(str(error)) from None
-        self._program, self.cost = program, program.cost
-        self._header_names, self._scans = program.headers, True
-        self.never, self.level = "", WHOLE_LEVEL
+        self._scans, self.level = True, WHOLE_LEVEL
         self.unpaid, self.size = 1000 + 100 * tokens, 10_000 + 150 * len(text)
 
     def _compile_basic(self, text: str) -> None:
+        from spillway.contract.mapping.expression import Expression
+
         checker = BasicChecker(text)
-        self.never = checker.never
-        self._header_names = checker.headers  # that it reads; None: all
-        self._scans = checker.scans
-        self.unpaid = 100 + 10 * len(checker.tokens)
-        self.size = 500 + 70 * len(checker.tokens) + 3 * len(text)
-        self.cost = checker.cost
-
-        program = _compile(text)
-        # An invalid regular expression would fail on every message, so each is tried now.
-        for literal in checker.patterns:
-            _run(_compile(f'"".matches({literal})'), {})
-
-        self._program = program
         try:
-            # The basic engine checks no types, so a trial run has to find those mistakes.
-            result = _run(program, {"headers": {}, "tenant": "", "key": "", "id": ""})
-        except FilterError as error:
-            # Each variable has one type, so an argument that does not fit now never does.
-            if found_call := _NO_OVERLOAD.match(str(error)):
-                raise FilterError(f"{found_call[1]} does not accept these arguments") from None
-            if isinstance(error.__cause__, TypeError):
-                raise
-            return  # it works for messages that have a header, or another value
-        if result is not True and result is not False:
-            raise FilterError(f"returns {_kind(result)}, not a bool")
+            self._expression = Expression("filter", respelled(checker), basic=True)
+        except MappingError as error:
+            raise FilterError(str(error)) from None
+        self._header_names = checker.headers  # that it reads; None: all
+        self._scans, self.cost = checker.scans, checker.cost
+        # It may also search its own literals.
+        self._own_bytes = max(len(token.text.encode()) for token in checker.tokens)
+        self._per_byte, self._unchecked = checker.per_byte, text
+        self.unpaid = 600 + 20 * len(checker.tokens)
+        self.size = 1500 + 150 * len(checker.tokens) + 3 * len(text)
+
+    def check(self) -> None:
+        """Raises FilterError for a mistake that makes the filter fail, such as a wrong type. A new
+        filter must pass this. A stored one need not, so that its route stays valid."""
+        from spillway.contract.mapping.inline import try_filter
+
+        if not self._unchecked:
+            return
+        if never := BasicChecker(self._unchecked).never:
+            raise FilterError(never)
+        try:
+            try_filter(self._expression)
+        except MappingError as error:
+            raise FilterError(str(error)) from None
+        self._unchecked = ""
 
     @property
     def header_names(self) -> Collection[str] | None:
@@ -173,6 +174,7 @@ class Filter:
         is missing, a conversion fails, or there are more headers than it may look at. `event` is
         its name, which only a filter with `events` needs. A tenant's stored filter may have those,
         so its callers must pass the name, or chosen events would be dropped."""
+        self.last_cost = self.cost
         if self.events and (not (chosen := self.chooses(event)) or self._only_events):
             return chosen
         names = self._header_names
@@ -183,27 +185,27 @@ class Filter:
                     f"supports {HEADERS_MAX}"
                 )
             visible_headers = headers if type(headers) is dict else dict(headers)
+            other_bytes = len("".join(headers).encode("utf-8", "replace"))
+            other_bytes += HEADER_BYTES * len(headers)
         else:
             visible_headers = {name: headers[name] for name in names if name in headers}
-        if (
-            self._scans
-            and sum(
-                map(
-                    len,
-                    visible_headers.values()
-                    if self.level == BASIC_LEVEL
-                    else (*visible_headers, *visible_headers.values()),
-                )
-            )
-            > SCAN_BYTES_MAX
-        ):
+            other_bytes = 0
+        values = "".join(visible_headers.values())
+        name_characters = 0 if self.level == BASIC_LEVEL else sum(map(len, visible_headers))
+        if self._scans and len(values) + name_characters > SCAN_BYTES_MAX:
             raise FilterError(
                 f"the headers have more than {SCAN_BYTES_MAX} characters, which is the most that "
                 "this filter can search"
             )
-        result = _run(
-            self._program, {"headers": visible_headers, "tenant": tenant, "key": key, "id": id}
-        )
+        read_bytes = len(f"{values}{tenant}{key}{id}".encode("utf-8", "replace")) + other_bytes
+        self.last_cost += int(self._per_byte * (read_bytes + self._own_bytes))
+        JSON.begin(PATIENCE)
+        try:
+            result = self._expression.evaluate(
+                {"headers": visible_headers, "tenant": tenant, "key": key, "id": id}
+            )
+        except MappingError as error:
+            raise FilterError(str(error)) from None
         if result is True or result is False:
             return result
         raise FilterError(f"returns {_kind(result)}, not a bool")
@@ -251,7 +253,6 @@ def level_in_batch(field: str, text: str) -> int:
             ("body", "status") if field == "failed" else ("item",)
         ):
             return WHOLE_LEVEL
-        _compile(text or "0")
     except FilterError:
         return WHOLE_LEVEL
     return BASIC_LEVEL
@@ -260,40 +261,23 @@ def level_in_batch(field: str, text: str) -> int:
 def check_in_batch(field: str, text: str) -> None:
     """Checks `failed` or `failed_item`, which a dispatcher evaluates over JSON of any size. Raises
     FilterError."""
-    if level_in_batch(field, text) == WHOLE_LEVEL:
-        from spillway.contract.mapping.inline import check_of_batch
+    from spillway.contract.mapping.expression import Expression
+    from spillway.contract.mapping.inline import check_of_batch
 
-        try:
-            check_of_batch(field, text)
-        except MappingError as error:
-            raise FilterError(str(error)) from None
-
-
-def _compile(text: str) -> Any:
     try:
-        return compile_expression(text)
-    except _NOT_FILTER_ERRORS:
-        raise
-    except BaseException as error:  # as a panic of the parser is no Exception
-        message = str(error).removeprefix(f"Failed to parse expression '{text}': ")
-        if found := _PARSER_ERROR.search(message):
-            message = f"line {found[1]}, column {found[2]}: {found[3]}"
-        raise FilterError(_short(message)) from None
+        if level_in_batch(field, text) == BASIC_LEVEL:
+            # It has no loops, so it only needs to compile.
+            with suppress(MappingError):  # The full check says what is wrong, and where.
+                Expression(field, spelling_in_batch(field, text), engine_only=True)
+                return
+        check_of_batch(field, text)
+    except MappingError as error:
+        raise FilterError(str(error)) from None
 
 
-def _run(program: Any, variables: dict[str, Any]) -> Any:
-    try:
-        return program.execute(variables)
-    except _NOT_FILTER_ERRORS:
-        raise
-    except KeyError as error:
-        raise FilterError(_short(f"there is no {error}")) from error
-    except BaseException as error:  # as a panic of the evaluator is no Exception
-        raise FilterError(_short(str(error) or type(error).__name__)) from error
-
-
-def _short(message: str) -> str:
-    return message if len(message) <= ERROR_CHARS_MAX else message[:ERROR_CHARS_MAX] + "…"
+def spelling_in_batch(field: str, text: str) -> str:
+    """Returns the text of `failed` or `failed_item` as the engine is to get it."""
+    return respelled(Tokens(text)) if level_in_batch(field, text) == BASIC_LEVEL else text
 
 
 def _kind(result: object) -> str:

@@ -47,13 +47,13 @@ async def test_a_grant_a_hold_and_a_second_filter_are_listed(target, own, item):
 
 
 async def test_the_number_of_tenants_that_are_read_is_bounded(monkeypatch):
-    """Those of a destination at which no tenant can violate an item are not read at all."""
+    """Those of a destination at which least can be wrong are read last."""
     monkeypatch.setattr(inheritance, "TENANTS_READ_MAX", 5)
     destinations = [Destination("plain", http=HttpTarget(SHARED))]
     destinations += [Destination(name, http=WITH_KEY) for name in "ab"]
     admin = Admin(None, count())
     (found,) = await inheritance.of_tenants(admin, destinations, False)
-    assert (found.item, found.subjects, admin.read) == ("unchecked", ("a", "b"), 6)
+    assert (found.item, found.subjects, admin.read) == ("unchecked", ("a", "b", "plain"), 6)
 
     admin = Admin(None, range(10))
-    assert await inheritance.of_tenants(admin, destinations, True) == [] and admin.read == 20
+    assert await inheritance.of_tenants(admin, destinations, True) == [] and admin.read == 30

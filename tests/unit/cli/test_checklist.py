@@ -187,6 +187,7 @@ def test_every_item_is_tested_and_documented():
             "erased-sources",  # see test_check_erasures.py
             *("granted-credentials", "held-tenants", "tenant-filters"),  # test_check_inheritance.py
             "certificates",
+            "filter-results",  # in test_check_filters.py
             "subscriptions",  # in test_subscriptions.py
             "oauth-mix-up",
             "warehouse-archive",

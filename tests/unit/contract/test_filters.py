@@ -8,15 +8,16 @@ import sys
 import textwrap
 import time
 from collections import UserDict
-from typing import Any
+from contextlib import suppress
+from functools import cache
 from unittest.mock import patch
 
-import cel  # the whole package, to compare with
+import cel  # the engine of 0.8.0, to compare with
 import pytest
 from hypothesis import example, given, reject
 from hypothesis import strategies as st
 from spillway.broker.runtime.destinations.route_table import FILTERS_MICROSECONDS_MAX
-from spillway.contract import filters
+from spillway.cli.commands.check.filters import differences
 from spillway.contract.filter_syntax import FILTER_BYTES_MAX
 from spillway.contract.filters import (
     COMPILED_BYTES_MAX,
@@ -26,7 +27,7 @@ from spillway.contract.filters import (
     compile_filter,
     level_of_filter,
 )
-from spillway.contract.mapping.inline import MessageFilter
+from spillway.contract.mapping import expression, functions
 
 from tests.golden import golden
 
@@ -101,6 +102,7 @@ def test_what_passes(text: str) -> None:
         ("Struct{a: 1} == 1", "message literals are not supported"),
         ("tenant.startsWith(1)", "startsWith does not take (string, int)"),
         ("tenant + 1 == 'x'", "+ does not take (string, int)"),
+        ("timestamp(headers.at).getHours('Europe/Berlin') < 8", "takes no time zone"),
         ("tenant", "returns string"),
         ("1", "returns int"),
         ("1.5", "returns double"),
@@ -139,7 +141,7 @@ def test_what_passes(text: str) -> None:
 def test_what_is_refused(text: str, says: str) -> None:
     """A filter that does not compile is refused, with what is wrong and where."""
     with pytest.raises(FilterError) as caught:
-        compile_filter(text)
+        compile_filter(text).check()
     assert says in golden(caught.value)
     assert len(str(caught.value)) < 400
 
@@ -168,6 +170,7 @@ def test_the_whole_language_of_mappings_works_and_needs_a_feature_level(text: st
         "headers.exists(k, headers.exists(l, l == k))",
         "headers.exists(k, k.matches('a'))",
         r"headers.a.matches(r'\w{1000}')",
+        r"headers.a.matches(r'[[]\w{1000}]')",
         "headers.exists(k, " + "||".join([f"k == '{i}'" for i in range(30)]) + ")",
         "headers.a.replace('', 'abc').contains(headers.b)",
     ],
@@ -183,13 +186,13 @@ def test_a_costly_filter_is_beyond_what_a_route_may_have(text: str) -> None:
         ("headers.?a.hasValue()", {"a": "x" * 16385}, "more than 16384 characters"),
         ("headers.map(k, k) == []", {"x" * 16385: ""}, "more than 16384 characters"),
         ("headers.map(k, k) == []", {str(i): "" for i in range(257)}, "has 257 headers"),
-        ("headers['none'] == 'x'", {}, "there is no 'none'"),
-        ("headers.none == 'x'", {}, "there is no 'none'"),
-        ("int(headers.n) == 1", {"n": "x"}, "Function 'int' error"),
-        ("1 / int(headers.n) == 1", {"n": "0"}, "division by zero"),
+        ("headers['none'] == 'x'", {}, "there is no field none"),
+        ("headers.none == 'x'", {}, "there is no field none"),
+        ("int(headers.n) == 1", {"n": "x"}, "cannot convert"),
+        ("1 / int(headers.n) == 1", {"n": "0"}, "by zero"),
         ("int(headers.n) + 1 > 0", {"n": str((1 << 63) - 1)}, "overflow"),
         ("headers.n == 'x' ? 1 : true", {"n": "x"}, "type int"),
-        ("timestamp(headers.n) == timestamp(headers.n)", {"n": "x"}, "Function 'timestamp' error"),
+        ("timestamp(headers.n) == timestamp(headers.n)", {"n": "x"}, "conversion failed"),
         ("size(headers) > 0", {str(i): "" for i in range(257)}, "has 257 headers"),
         ("headers.exists(k, k == 'a')", {"a": "x" * 16385}, "more than 16384 characters"),
         ("headers.a.matches('x')", {"a": "x" * 16385}, "more than 16384 characters"),
@@ -216,9 +219,9 @@ def test_headers_that_are_not_named_do_not_count() -> None:
         "!= ''"
     )
     for headers in (many, OnlyByName(many)):
-        with patch.object(filters, "_run", wraps=filters._run) as run:
+        with patch.object(filter, "_expression", wraps=filter._expression) as watched:
             assert filter.matches(headers, "", "", "")
-        assert run.call_args.args[1]["headers"] == {"kind": "order"}
+        assert watched.evaluate.call_args.args[0]["headers"] == {"kind": "order"}
 
 
 def test_one_text_is_compiled_once() -> None:
@@ -244,49 +247,6 @@ def test_large_filters_take_more_of_the_cache_and_those_in_use_stay() -> None:
         cache.compile(f"size(key) in [{'1,' * 1000}{i}]")
         assert cache.compile(used.text) is used
     assert cache.compile(idle.text) is not idle
-
-
-class Panic(BaseException):
-    """Stands for pyo3's PanicException, which is no Exception."""
-
-
-@pytest.mark.parametrize(
-    "error", [Panic("a bug of the library"), ValueError("x" * 100_000), RuntimeError()]
-)
-def test_no_panic_of_the_library_escapes(
-    error: BaseException, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Whatever the library raises fails the filter, and never the node."""
-
-    class Program:
-        def execute(self, variables: dict[str, Any]) -> Any:
-            raise error
-
-    def compile_badly(text: str) -> Any:
-        raise error
-
-    good = Filter("tenant == 'x'")
-    monkeypatch.setattr(good, "_program", Program())
-    with pytest.raises(FilterError) as caught:
-        good.matches({}, "", "", "")
-    assert len(str(caught.value)) < 400
-    monkeypatch.setattr(filters, "compile_expression", compile_badly)
-    with pytest.raises(FilterError):
-        Filter("tenant + 1")
-
-
-@pytest.mark.parametrize("signal", [KeyboardInterrupt, SystemExit, MemoryError])
-def test_signals_of_the_process_are_not_swallowed(signal: type[BaseException]) -> None:
-    """Signals that end the process pass through a filter, as they are no failure of it."""
-
-    class Program:
-        def execute(self, variables: dict[str, Any]) -> Any:
-            raise signal
-
-    filter = Filter("tenant == 'x'")
-    filter._program = Program()
-    with pytest.raises(signal):
-        filter.matches({}, "", "", "")
 
 
 WORDS = [
@@ -366,6 +326,7 @@ def test_anything_compiles_or_is_refused(text: str) -> None:
     """Compiling and matching raise nothing but FilterError, whatever the text."""
     try:
         filter = Filter(text)
+        filter.check()
     except FilterError:
         return
     for headers in ({}, {"a": "1", "b": "x"}, {"a": "", "k": "ü"}):
@@ -449,8 +410,6 @@ def test_it_decides_as_if_it_had_all_headers(
     except FilterError:
         found = None
     assert found is expected
-    if found is not None:  # and as the engine of mappings does
-        assert MessageFilter(text, 256, 1024).execute(variables) is found
 
 
 @pytest.mark.parametrize(
@@ -463,6 +422,7 @@ def test_it_decides_as_if_it_had_all_headers(
         + " || ".join(["headers['big'].contains(s)"] * 11)
         + ")",
         " || ".join(["headers['big'].contains('aaaaaaaaaaab')"] * 95),
+        "headers.none == '' || " + " || ".join(["headers.a.contains(headers.b)"] * 100),
         "+".join(["headers['big']"] * 16) + " == ''",
         "headers['big'].matches('(a|b)*a(a|b){12}x|([ab]*a[ab]{60})x')",
         r"headers['big'].matches(r'\w+x\pL+y')",
@@ -480,6 +440,7 @@ def test_the_dearest_filters_end_soon(text: str) -> None:
         {f"{i:03}": "ab" * 30 for i in range(255)} | {"big": "ab" * 300},
         {"big": "a" * 16_384},
         {"big": "a" * 65_000},
+        {"a": "a" * 43_000, "b": "a" * 21_000 + "b"},
     ):
         started = time.process_time()
         try:
@@ -487,6 +448,52 @@ def test_the_dearest_filters_end_soon(text: str) -> None:
         except FilterError:
             pass
         assert time.process_time() - started < 0.5
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        " || ".join(["headers.a.contains('aaaaaaaaaaab')"] * 95),
+        " || ".join(["headers.a.contains(headers.b)"] * 100),
+        "[1, 2, 3].exists(n, " + " || ".join(["headers.a.contains('ab')"] * 30) + ")",
+        "[headers.a + headers.a + headers.a].exists(s, " + "s.contains('b') || " * 50 + "false)",
+        "headers.exists(k, headers.a.contains(k + 'b'))",
+        "[" + "1, " * 100 + "1].exists(n, '" + "a" * 3000 + "'.contains('ab'))",
+    ],
+    ids=lambda text: text[:30],
+)
+@pytest.mark.parametrize("engine", [False, True])
+def test_the_cost_of_an_evaluation_covers_the_bytes_that_it_searches(
+    text: str, engine: bool
+) -> None:
+    """The engine does not search by itself, as that may take quadratic time. Short headers add
+    little to the cost that the limits apply to."""
+    searched = []
+
+    def contains(whole: str, part: str) -> bool:
+        searched.append(len(whole.encode()))
+        return False
+
+    # A new engine takes the counting function. A missing header sends the evaluation there.
+    with (
+        patch.dict(functions.BODIES, _contains=contains),
+        patch.object(expression, "_engine", cache(expression._engine.__wrapped__)),
+    ):
+        filter = Filter(f"headers.none == '' || {text}" if engine else text)
+        with suppress(FilterError):
+            filter.matches({"a": "😀" * 15_000, "b": "a" * 1000}, "", "", "")
+    assert 0 < sum(searched) / 500 <= filter.last_cost
+    if "headers.a.contains('a" in text:
+        with suppress(FilterError):
+            filter.matches({"a": "https://shop.example/cart"}, "acme", "user-1", "7")
+        assert filter.cost <= filter.last_cost < 1.1 * filter.cost
+
+
+@pytest.mark.parametrize("length", [10, 3000, 40_000])
+def test_a_search_does_not_find_its_own_padding(length: int) -> None:
+    text = "a" * length + "bcdefgh"
+    contains = functions.BODIES["_contains"]
+    assert contains(text, "abcdefgh") and not contains(text, "bcdefgh\0")
 
 
 def test_the_deepest_filters_need_little_stack() -> None:
@@ -524,23 +531,106 @@ def test_the_deepest_filters_need_little_stack() -> None:
     assert len(done.stdout.splitlines()) == 11 and done.stdout.count("taken") >= 6, done.stdout
 
 
-def test_time_zones_fail_on_every_message() -> None:
-    """A new filter with a time zone is refused. A stored route may have one, and fails on every
-    message."""
-    assert (
-        "getHours takes no time zone"
-        in compile_filter("timestamp(headers.at).getHours('Europe/Berlin') < 8").never
-    )
-    assert not compile_filter("timestamp(headers.at).getHours() < 8").never
+def as_released(text: str, headers: dict[str, str], key: str) -> bool | None:
+    """Returns what a basic filter gave in 0.8.0, or None if it failed."""
+    try:
+        return cel.compile(text).execute({"headers": headers, "tenant": "", "key": key, "id": "7"})
+    except Exception:
+        return None
 
 
-def test_where_cel_is_different_here() -> None:
-    """Filters differ from CEL where docs/reference/policies.md says so."""
-    assert compile_filter("size(tenant) == 4").matches({}, "Zo\u00eb", "", "")
+CONDITIONS = "".join(f"key == '{i}' ? {'true' if i % 2 else 'false'} : " for i in range(90))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        CONDITIONS + "has(headers.none)",
+        f"['3', 'é'].exists(k, k == key && ({CONDITIONS.replace('key', 'k')} false))",
+        "(" * 30 + "int(id)" + ("-1" * 30 + ")") * 30 + " == -893 && key == '3'",
+        "key == '3' || (" * 31 + "headers.none == ''" + ")" * 31,
+        " || ".join(f"key == '{i}'" for i in range(250)),
+        "key in [" + ",".join(f"'{i}'" for i in range(690)) + "]",
+        "headers.big.contains(key)",
+        "headers.none == '' || headers.big.contains(key)",
+        "['3', 'x'].existsOne(k, k == key)",
+        "key == '3' && size([,]) == 0",
+        r"key + r'\' == '3\\'",
+        r"key.matches(r'^(?:\pL|[[:digit:]]){1}$')",
+    ],
+    ids=lambda text: text[:30],
+)
+def test_a_stored_filter_keeps_its_results(text: str) -> None:
+    """That includes those that nest deeper than the engine parses, or that it would spell
+    otherwise. They can also be applied again."""
+    compiled, headers = Filter(text), {"big": "3" * 60_000}
+    compiled.check()
+    assert compiled.cost <= FILTERS_MICROSECONDS_MAX
+    results = set()
+    for key in ("3", "88", "89", "é"):
+        try:
+            result = compiled.matches(headers, "", key, "7")
+        except FilterError:
+            result = None
+        assert result is as_released(text, headers, key)
+        results.add(result)
+    assert True in results and len(results) > 1
+
+
+def test_a_stored_filter_with_a_mistake_still_passes_what_it_did() -> None:
+    """It can also be applied again, if 0.8.0 took it."""
+    assert passes("headers.kind == 'order' || headers.n > 3")
+    compile_filter("headers.kind == 'order' || headers.n > 3").check()
+    assert passes(r"headers.kind == 'order' || key.matches(r'\u00e9')")
+
+
+def test_a_stored_filter_reads_no_time_zone() -> None:
     with pytest.raises(FilterError):
-        compile_filter('["kind", "type"].exists(h, headers[h] == "order")').matches(
-            {"type": "order"}, "", "", ""
-        )
-    assert compile_filter(
-        '["kind", "type"].exists(h, h in headers && headers[h] == "order")'
-    ).matches({"type": "order"}, "", "", "")
+        passes("timestamp('2024-05-01T10:00:00Z').getHours(key) == 10", key="UTC")
+
+
+@pytest.mark.parametrize(
+    ("text", "key", "says"),
+    [
+        ("size(key) == 2", "é", "size counts"),
+        ("key.size() == 2", "é", "size counts"),
+        (r"key.matches(r'^\w$')", "é", "only ASCII"),
+        (r"key.matches('^\\d$')", "٣", "only ASCII"),
+        ("key.matches('^[a-z&&[^x]]$')", "a", "RE2"),
+        (r"key.matches(r'\p{Emoji}')", "😀", "RE2"),
+        (r"key.matches(r'^\u00e9$')", "é", "RE2"),
+        (r"key.matches(r'\p{Letter}')", "é", "RE2"),
+        ("key.matches('^3++$')", "3", "RE2"),
+        ("key.matches('^3{1, 2}$')", "3", "RE2"),
+        ("key.matches('(?P<a.b>3)')", "3", "RE2"),
+        ("""{'3': false, "3": true}[key]""", "3", "key twice"),
+        ("timestamp(key).getHours() == 10", "2024-05-01T10:00:00+02:00", "UTC"),
+        ("duration(key) > duration('1m')", "1h 5m", "spaces"),
+        ("string(2.0) == key", "2", "string(2.0)"),
+        (r"string(b'\xff') != key", "", "UTF-8"),
+        ("-has(headers.none)", "", "negate"),
+        ("key in [] + headers", "kind", "added to a list"),
+        ("int(key) == 1", " 1", "conversions"),
+        ("key == '' || 1 + 0.5 > 1.0", "a", "mix"),
+        ("['none', 'kind'].exists(h, headers[h] == key)", "order", "another element"),
+        (r"key == '\000'", "\0", "NUL"),
+    ],
+)
+def test_check_names_a_filter_whose_result_has_changed(text: str, key: str, says: str) -> None:
+    try:
+        result = passes(text, key=key)
+    except FilterError:
+        result = None
+    assert result is not as_released(text, HEADERS, key)
+    assert any(says in sentence for sentence in differences("it", text))
+
+
+def test_check_names_no_other_filter() -> None:
+    for text in (
+        "",
+        "headers.size == 'size(1.5)' && size(headers) > headers.size() - 1",
+        r"key.matches(r'^[a-z-]+\.[[:alpha:]]\pL$') || ['a', 'b'].exists(k, k in headers)",
+        "size(key.trim()) == 2",
+        r"key.matches(r'^\p{L}+?$') && {'a': true, 'b': false}[id]",
+    ):
+        assert differences("it", text) == ()

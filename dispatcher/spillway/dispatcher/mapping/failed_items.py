@@ -6,12 +6,10 @@ They need no worker process, because a node has bounded their cost for the large
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import msgspec
-from spillway.contract.filters import BASIC_LEVEL, level_in_batch
-from spillway.contract.mapping.basic_engine import compile_expression
+from spillway.contract.filters import spelling_in_batch
 from spillway.contract.mapping.errors import MappingError
 from spillway.contract.mapping.expression import Expression
 from spillway.contract.mapping.json_values import JSON, PATIENCE
@@ -21,9 +19,6 @@ from spillway.dispatcher.mapping.partial_decoder import decoder_of
 # The budget for unusual JSON in a response, which is slow to decode; see `json_values`. It is
 # enough for 8,192 huge numbers, or 1,024 pairs of numbers with the same nearest double.
 RESPONSE_PATIENCE = 128 * PATIENCE
-# The functions whose results may differ between the two engines; see `_Field`.
-_DIFFERING = re.compile(r"\b(?:size|matches|string|timestamp|duration)\b")
-_FAILED = object()
 
 
 class FailedItems:
@@ -50,45 +45,24 @@ class FailedItems:
 
 
 class _Field:
-    """One of the two expressions.
-
-    Version 0.5 evaluated these with the simpler engine of basic filters. An expression that was
-    valid then must keep its results, so that engine is asked wherever the present one fails or may
-    differ.
-    """
+    """One of the two expressions. If it does not compile, it fails on every response."""
 
     def __init__(self, field: str, text: str) -> None:
         self._name = field
-        self._basic = (
-            compile_expression(text) if level_in_batch(field, text) == BASIC_LEVEL else None
-        )
-        self._basic_first = _DIFFERING.search(text) is not None
         self._expression: Expression | None = None
         try:
-            self._expression = Expression(field, text)
-        except MappingError as error:  # as for a chain of fifty conditions
+            self._expression = Expression(field, spelling_in_batch(field, text))
+        except MappingError as error:
             self._invalid = str(error)
         self.reads: Reads | None = (
             None if self._expression is None else self._expression.reads.get("body", {})
         )
 
     def evaluate(self, variables: dict[str, Any]) -> Any:
-        """Returns the expression's value, from whichever engine gives one. Raises MappingError."""
-        if self._basic_first and (value := self._as_basic(variables)) is not _FAILED:
-            return value
+        """Returns the expression's value. Raises MappingError."""
         try:
             if self._expression is None:
                 raise MappingError(self._invalid)
             return self._expression.evaluate(variables)
         except MappingError as error:
-            if not self._basic_first and (value := self._as_basic(variables)) is not _FAILED:
-                return value
             raise MappingError(f"batch.{self._name} fails on the response: {error}") from None
-
-    def _as_basic(self, variables: dict[str, Any]) -> Any:
-        try:
-            return _FAILED if self._basic is None else self._basic.execute(variables)
-        except (KeyboardInterrupt, SystemExit):
-            raise
-        except BaseException:  # a panic of that engine is no Exception
-            return _FAILED

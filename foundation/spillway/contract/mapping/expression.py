@@ -9,6 +9,7 @@ time. If that function raises anything, the engine evaluates the expression agai
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
@@ -22,7 +23,7 @@ from spillway.contract.mapping.language import ITERATIONS_MAX, environment
 from spillway.contract.mapping.operations import is_usual
 from spillway.contract.mapping.python_function import Function, function_of
 from spillway.contract.mapping.reads import only, reads_of, selection, selects
-from spillway.contract.mapping.rewrites import NOT_PLAIN, rewrite
+from spillway.contract.mapping.rewrites import NOT_PLAIN, rewrite, rewrite_basic
 from spillway.contract.mapping.syntax import place, serialized, tree_of, walk
 
 VARIABLES: Final[tuple[str, ...]] = tuple(
@@ -41,6 +42,8 @@ _WORDS = re.compile(
     r"(?:[A-Z_]+: )?(?:<string>\.\w+\([<>\w, ]*\): )?((?:(?:lists|math)\.\w+: "
     r")?(?:UTF-8|[A-Za-z<>().,;_ -])*)"
 )
+WRONG_TYPES: Final = "these types are incompatible"
+_INVALID: Final = "is not valid, or nests too deep"
 _PLACES_MAX: Final = 256  # fields whose places are remembered
 
 
@@ -49,23 +52,25 @@ def _engine() -> cel.Env:
     return environment(VARIABLES, BODIES)
 
 
-def _program_of(tree: Any, *, clear_after_loops: bool) -> Any:
-    rewrite(tree.expr, clear_after_loops=clear_after_loops)
-    return _engine().deserialize(serialized(tree))
-
-
 class Expression:
     """The expression in one field of a mapping, ready to be evaluated."""
 
-    def __init__(self, field: str, text: str, *, engine_only: bool = False) -> None:
+    def __init__(
+        self, field: str, text: str, *, engine_only: bool = False, basic: bool = False
+    ) -> None:
         """Compiles the text. Raises MappingError. It checks no types, which a node did when it
         stored the mapping.
 
         Pass `engine_only` unless `cost` bounds each evaluation: the Python function also computes
         the values of `cel.bind` that are not used.
+
+        `basic` is for a filter that `filter_syntax` has bounded, and that cannot nest too deep. The
+        engine's program is then made only when the Python function first gives up, which saves most
+        of the time and memory.
         """
         self.field = field
         self.text = text
+        self._basic = basic
         self._places: dict[str, str] | None = None
         try:
             self._parsed = _engine().compile(text, disable_check=True).serialize()
@@ -76,17 +81,25 @@ class Expression:
             self._hides_replay = self.reads.get("message", {}) is None and not selects(
                 tree.expr, "message", "replay"
             )
-            try:
-                self._program = _program_of(tree, clear_after_loops=True)
-            except (RuntimeError, DecodeError):  # it is valid, but has no room for more nesting
-                self._program = _program_of(self.tree(), clear_after_loops=False)
-        except (RuntimeError, DecodeError, RecursionError):
-            raise MappingError("is not valid, or nests too deep") from None
+        except (RuntimeError, DecodeError, RecursionError, TypeError):  # the last: not Unicode
+            raise MappingError(_INVALID) from None
+        self._program: Any = None if basic else self._new_program()
         self._to_convert = [name for name in self.reads if name not in _AS_GIVEN]
         self._to_check = [name for name in self.reads if name not in _USUAL]
         self._function: Function | None = (
             None if engine_only else function_of(self.tree().expr, VARIABLES)
         )
+
+    def _new_program(self) -> Any:
+        # A valid expression may have no room for the nesting that the first form adds.
+        for clear_after_loops in (True, False):
+            with suppress(RuntimeError, DecodeError, RecursionError):
+                tree = self.tree()
+                if self._basic:
+                    rewrite_basic(tree.expr)
+                rewrite(tree.expr, clear_after_loops=clear_after_loops)
+                return _engine().deserialize(serialized(tree))
+        raise MappingError(_INVALID)
 
     def tree(self) -> Any:
         """Returns its syntax tree, as it was written."""
@@ -112,6 +125,8 @@ class Expression:
         return all(is_usual(variables.get(name), self.reads[name]) for name in self._to_check)
 
     def _evaluate_by_engine(self, variables: dict[str, Any]) -> Any:
+        if self._program is None:
+            self._program = self._new_program()
         inputs = only(variables, self.reads)
         for name in self._to_convert:
             if name in inputs:
@@ -141,7 +156,7 @@ class Expression:
             )
         if call := _NO_OVERLOAD.search(error):
             types = call[1].replace("_[?_]", "[?] on neither a map nor a list").replace("_", " ")
-            return f"these types are incompatible: {types.strip()}"
+            return f"{WRONG_TYPES}: {types.strip()}"
         if "Iteration budget" in error:
             return f"its loops have more than {ITERATIONS_MAX:,} iterations"
         if "Applying SELECT" in error:

@@ -44,6 +44,14 @@ def _millis(times: datetime | str | list[Any]) -> int:
     raise MappingError("millis got something other than a time in ISO 8601")
 
 
+def _contains(text: str, part: str) -> bool:
+    """Returns whether a text contains a part, in linear time."""
+    if len(part) < 6 or len(text) * len(part) < 16_384:
+        return part in text
+    # CPython's search may take the product of both lengths, unless the text has 30,000 characters.
+    return 0 <= text.ljust(30_000, "\0").find(part) <= len(text) - len(part)
+
+
 def _omit(fields: dict[Any, Any], keys: list[Any]) -> Any:
     for key in keys:
         fields.pop(key, None)
@@ -59,5 +67,6 @@ BODIES: dict[str, Callable[..., Any]] = {
     "merge": lambda first, second: JSON.taken(first | second),
     "omit": _omit,
     "millis": _millis,
+    "_contains": _contains,
     "_masked": lambda: JSON.masked,
 }

@@ -1,6 +1,5 @@
 """Validates the CEL expressions that always run directly on an event loop: the filters of routes
-and subscriptions, which `MessageFilter` also evaluates, and the expressions that read the response
-to a batch. Pure.
+and subscriptions, and the expressions that read the response to a batch. Pure.
 
 No child process can take them over, so a node accepts only those whose cost is bounded for the
 largest input.
@@ -9,7 +8,6 @@ largest input.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from typing import Final
 
 from spillway.contract.limits import FAILED_ITEMS_MAX, NAME_BYTES_MAX, RESPONSE_VALUES_MAX
@@ -17,7 +15,7 @@ from spillway.contract.mapping.amounts import Cost
 from spillway.contract.mapping.checks import fault_in
 from spillway.contract.mapping.cost import UNIT_BYTES, time_of
 from spillway.contract.mapping.errors import MappingError
-from spillway.contract.mapping.expression import Expression
+from spillway.contract.mapping.expression import WRONG_TYPES, Expression
 from spillway.contract.mapping.fields import OF_BATCH, OF_MESSAGE
 from spillway.contract.mapping.json_values import JSON, PATIENCE
 from spillway.contract.mapping.syntax import place, walk
@@ -32,27 +30,41 @@ _UNBOUNDED: Final = (
 )
 
 
-class MessageFilter:
-    """The filter of a route or subscription."""
+def checked_filter(text: str) -> Expression:
+    """Checks and compiles the filter of a route or subscription. Raises MappingError."""
+    return _checked("filter", text, OF_MESSAGE, ("bool",))
 
-    def __init__(self, text: str, headers_max: int, bytes_max: int) -> None:
-        """Checks and compiles a filter. Raises MappingError. `headers_max` and `bytes_max` limit
-        the headers that it will get, and so bound its cost."""
-        self._expression = _checked("filter", text, OF_MESSAGE, ("bool",))
-        read = self._expression.reads.get("headers", {})
-        self.headers = None if read is None else set(read)  # the names that it reads; None: all
-        count = headers_max if read is None else len(read)
-        name_size = 1 + NAME_BYTES_MAX / UNIT_BYTES
-        bound = time_of(self._expression.tree().expr, known={"key": name_size, "id": name_size})
-        time = Cost(bound).time({"headers": count + bytes_max / UNIT_BYTES})
-        if not math.isfinite(time):
-            raise MappingError(_UNBOUNDED)
-        self.cost = round(40 + count + time)  # microseconds for the worst message
 
-    def execute(self, variables: dict[str, str | Mapping[str, str]]) -> object:
-        """Evaluates the filter, and returns its result. Raises MappingError."""
-        JSON.begin(PATIENCE)
-        return self._expression.evaluate(variables)
+def bound_of_filter(
+    expression: Expression, headers_max: int, bytes_max: int
+) -> tuple[set[str] | None, int]:
+    """Returns the names of the headers that a filter reads, or None for all, and its microseconds
+    for the worst message. `headers_max` and `bytes_max` limit the headers that it will get. Raises
+    MappingError if there is no bound."""
+    read = expression.reads.get("headers", {})
+    count = headers_max if read is None else len(read)
+    name_size = 1 + NAME_BYTES_MAX / UNIT_BYTES
+    bound = time_of(expression.tree().expr, known={"key": name_size, "id": name_size})
+    time = Cost(bound).time({"headers": count + bytes_max / UNIT_BYTES})
+    if not math.isfinite(time):
+        raise MappingError(_UNBOUNDED)
+    return None if read is None else set(read), round(40 + count + time)
+
+
+def try_filter(expression: Expression) -> None:
+    """Checks the patterns and types of a filter that was compiled without that. Raises
+    MappingError. The type checker is stricter than the engine, so it is asked only if a trial with
+    an empty message shows a wrong type."""
+    _check_patterns(expression)
+    JSON.begin(PATIENCE)
+    try:
+        if type(expression.evaluate({"headers": {}, "tenant": "", "key": "", "id": ""})) is bool:
+            return
+    except MappingError as error:
+        if not str(error).startswith(WRONG_TYPES):
+            return
+    if fault := fault_in(expression.text, OF_MESSAGE, ("bool",), COMPUTED_KEYS_MAX):
+        raise MappingError(fault)
 
 
 def check_of_batch(field: str, text: str) -> None:
@@ -77,10 +89,15 @@ def _checked(
     if fault := fault_in(text, variables, result_types, COMPUTED_KEYS_MAX):
         raise MappingError(fault)
     expression = Expression(field, text)
-    tree = expression.tree()
     # This comes first, because trying a large regular expression takes long.
-    if not math.isfinite(time_of(tree.expr).get((), 0.0)):
+    if not math.isfinite(time_of(expression.tree().expr).get((), 0.0)):
         raise MappingError(_UNBOUNDED)
+    _check_patterns(expression)
+    return expression
+
+
+def _check_patterns(expression: Expression) -> None:
+    text, tree = expression.text, expression.tree()
     for node in walk(tree.expr):
         if node.call.function == "matches":  # an invalid one would fail every time
             try:
@@ -89,7 +106,6 @@ def _checked(
                 raise MappingError(
                     f"{place(text, tree, node)}: this is not a valid regular expression"
                 ) from None
-    return expression
 
 
 _MATCHES: Final = Expression("matches", '"".matches(text)')

@@ -59,6 +59,7 @@ _FUNCTIONS: dict[str, tuple[Any, list[list[Any]]]] = {
     "merge": (_T.MAP, [[_T.MAP, _T.MAP]]),
     "omit": (_T.MAP, [[_T.MAP, _T.LIST]]),
     "millis": (_T.INT, [[_T.TIMESTAMP], [_T.STRING], [_T.LIST]]),
+    "_contains": (_T.BOOL, [[_T.STRING, _T.STRING]]),  # internal, for `rewrites`
     "_masked": (_T.BOOL, [[]]),  # internal, for the templates of `rewrites`
 }
 FUNCTIONS = frozenset(_FUNCTIONS)

@@ -361,7 +361,7 @@ def to_duration(value: Any) -> Any:
 
 def contains(text: Any, part: Any) -> bool:
     """Implements `contains`."""
-    return _text(part) in _text(text)
+    return as_bool(BODIES["_contains"](_text(text), _text(part)))
 
 
 def starts_with(text: Any, part: Any) -> bool:

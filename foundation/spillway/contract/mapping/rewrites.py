@@ -119,6 +119,17 @@ def rewrite(root: Node, *, clear_after_loops: bool) -> None:
         node.id = number
 
 
+def rewrite_basic(root: Node) -> None:
+    """Replaces, in place, the calls of a basic filter whose time its cost does not cover."""
+    for call in reversed([node.call for node in walk(root)]):  # each after those below it
+        if call.function == "contains":  # The engine's own takes the product of both lengths.
+            call.function = "_contains"
+            call.args.insert(0, call.target)
+            call.ClearField("target")
+        elif call.function.startswith("get") and call.args:  # It would read a time zone's file.
+            call.function += "InZone"  # There is no such function, so the call fails.
+
+
 def _plain_parts(node: Node) -> list[Node]:
     """Returns the parts of a node that must not be optional."""
     return list(node.call.args) if _name(node) in ("of", "ofNonZeroValue") else members(node)

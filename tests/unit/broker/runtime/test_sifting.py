@@ -3,8 +3,13 @@ it."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
+from spillway.broker.runtime.leasing.granting import PICKS_PER_TURN_MAX
+from spillway.broker.runtime.leasing.runs import Runs
 from spillway.v1.admin_service_pb2 import ExplainRequest
+from spillway.v1.message_pb2 import Message
 from spillway.v1.queue_service_pb2 import OUTCOME_DOWN, OUTCOME_THROTTLED, ProduceRecord
 
 from tests.unit.broker.node_world import World, payloads
@@ -89,3 +94,30 @@ async def test_a_large_backlog_goes_at_a_bounded_rate_and_holds_up_nobody(
     leader.node.scheduler.sweep(leader.now)
     await time.run(8)
     assert leader.totals("d").messages == 0
+
+
+@pytest.mark.parametrize("last", ["false", "headers.none == ''"])
+async def test_a_filter_that_searches_long_headers_ends_the_turn(
+    leader: World, monkeypatch: pytest.MonkeyPatch, last: str
+) -> None:
+    """That is so even if it then fails. Short headers are filtered many at a time."""
+    work = []
+    passing = Runs._passing
+
+    def counted(runs: Runs, *arguments: Any, **options: Any) -> int:
+        before, found = runs.work, passing(runs, *arguments, **options)
+        work.append(runs.work - before)
+        return found
+
+    monkeypatch.setattr(Runs, "_passing", counted)
+    await leader.change()  # Without a URL, it takes longer headers.
+    await leader.set_tenant(filter="headers.a.contains('aaaaaaaaaaab') || " * 95 + last)
+    consumer = leader.consumer(100)
+    for size in (60_000, 60_000, 60_000, 10, 10, 10):
+        message = Message(headers={"a": "a" * size})
+        leader.ingest(ProduceRecord(destination="d", tenant="t", key="k", message=message))
+    for _ in range(20):
+        assert not await leader.take(consumer)
+    assert leader.totals("d").messages == 0
+    assert [one > PICKS_PER_TURN_MAX for one in work[:4]] == [True, True, True, False]
+    assert len(work) == (4 if last == "false" else 6)

@@ -1,12 +1,13 @@
-"""Tests that `batch.failed` has the language of mappings, and gives what the engine of 0.5 gave."""
+"""Tests that `batch.failed` has the language of mappings, and gives what it gave in 0.8.0."""
 
 import json
 import random
 import re
 
+import cel  # the engine of 0.8.0, to compare with
 import pytest
+from spillway.cli.commands.check.filters import differences
 from spillway.client import Batch
-from spillway.contract.mapping.basic_engine import compile_expression
 from spillway.dispatcher.http.batch_response import Refusal, Unreadable, refusals_in
 from spillway.dispatcher.http.result import Result
 from spillway.dispatcher.mapping.failed_items import FailedItems
@@ -137,11 +138,11 @@ def expression(chance, depth):
 
 
 def comparisons(seeds):
-    """Yields each expression that had a value in 0.5, that value, and the present one."""
+    """Yields each expression that had a value in 0.8.0, that value, and the present one."""
     for seed in seeds:
         text = f"[{expression(random.Random(seed), 1 + seed % 3)}]"
         try:
-            before = compile_expression(text).execute({"body": BODY, "status": 200})
+            before = cel.compile(text).execute({"body": BODY, "status": 200})
         except Exception:  # it may have a value now
             continue
         try:
@@ -150,6 +151,8 @@ def comparisons(seeds):
             yield text, before, error
 
 
-def test_released_expressions_keep_their_results():
+def test_released_expressions_keep_their_results_unless_check_names_them():
     found = list(comparisons(range(1500)))
-    assert len(found) > 500 and [one for one in found if one[1] != one[2]] == []
+    changed = [one for one in found if one[1] != one[2]]
+    assert len(found) > 500 and len(changed) < len(found) / 50
+    assert [one for one in changed if not differences("it", one[0], ("body", "status"))] == []

@@ -11,10 +11,10 @@ import re
 from datetime import UTC, datetime
 
 import pytest
+from spillway.contract.filters import Filter
 from spillway.contract.mapping.errors import MappingError
 from spillway.contract.mapping.expression import VARIABLES as NAMES_OF_VARIABLES
 from spillway.contract.mapping.expression import Expression
-from spillway.contract.mapping.inline import MessageFilter
 from spillway.contract.mapping.json_values import JSON
 from spillway.contract.mapping.translation import Untranslatable, translate
 from spillway.dispatcher.mapping.mapper import Mapper
@@ -183,11 +183,11 @@ def test_a_recipe_needs_no_engine_for_usual_events_and_responses(name):
 
 
 def test_the_filter_of_a_route_needs_no_engine():
-    program = MessageFilter('headers.exists(name, name == "a") || key.trim() in ["b"]', 8, 100)
-    assert program.execute({"headers": {"a": ""}, "key": ""}) is True
-    program = MessageFilter('headers[?"a"].orValue(key).lowerAscii() in ["b", "c"]', 8, 100)
+    program = Filter('headers.exists(name, name == "a") || key.trim() in ["b"]')
+    assert program.matches({"a": ""}, "", "", "") is True
+    program = Filter('headers[?"a"].orValue(key).lowerAscii() in ["b", "c"]')
     watched = Watched(program._expression)
-    assert program.execute({"headers": {"a": "B"}, "key": ""}) is True and not watched.calls
+    assert program.matches({"a": "B"}, "", "", "") is True and not watched.calls
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,8 @@ from spillway.v1.message_pb2 import Message
 # One pick filters out at most this many messages, so that a long unwanted backlog cannot prolong a
 # turn.
 UNWANTED_MAX: Final = 64
+# A pick also ends once long headers have added this much work to its filters' usual cost.
+EXTRA_WORK_MAX: Final = 512
 # Running filters for this long counts as much work as one pick.
 PICK_MICROSECONDS: Final = 40
 # Searching this many bytes of payload for the event name counts as one pick, too.
@@ -123,20 +125,18 @@ class Runs:
         fate = FILTERED
         try:
             tenant_filter = compile_filter(settings.filter)
-            # `unpaid` is the time that compiling the filter took, which counts only once.
-            self.work += tenant_filter.unpaid // PICK_MICROSECONDS
-            tenant_filter.unpaid = 0
+            work_max = self.work + EXTRA_WORK_MAX + tenant_filter.unpaid // PICK_MICROSECONDS
             for stored in queue.front:
                 message = Message.FromString(stored.body)
                 event_name = name_for(tenant_filter, message, key)
                 passes = (
                     self._passes_any(settings, stored.enqueue_ms, message, tenant, key)
                     if settings.earlier
-                    else tenant_filter.matches(message.headers, tenant, key, message.id, event_name)
+                    else self._passes(tenant_filter, message, tenant, key, event_name)
                 )
-                self.work += tenant_filter.cost // PICK_MICROSECONDS + (
-                    len(stored.body) // PICK_NAME_BYTES if tenant_filter.events else 0
-                )
+                name_work = len(stored.body) // PICK_NAME_BYTES if tenant_filter.events else 0
+                self.work += name_work
+                work_max += name_work + tenant_filter.cost // PICK_MICROSECONDS
                 # Only a queue's first messages can be leased or removed, so this stops where the
                 # verdict changes.
                 if (passes and unwanted) or (not passes and passing):
@@ -151,6 +151,7 @@ class Runs:
                 if (
                     passing == messages_max
                     or unwanted * (1 + len(settings.earlier)) >= UNWANTED_MAX
+                    or self.work > work_max
                 ):
                     break
         except FilterError as error:
@@ -175,6 +176,17 @@ class Runs:
             shard.maintenance.filter_out(queue, unwanted, fate)
         return passing
 
+    def _passes(
+        self, tenant_filter: Filter, message: Message, tenant: str, key: str, event_name: str
+    ) -> bool:
+        """Returns whether a filter takes a message, and counts the work. Raises FilterError."""
+        try:
+            return tenant_filter.matches(message.headers, tenant, key, message.id, event_name)
+        finally:
+            # `unpaid` is the time that compiling the filter took, which counts only once.
+            self.work += (tenant_filter.unpaid + tenant_filter.last_cost) // PICK_MICROSECONDS
+            tenant_filter.unpaid = 0
+
     def _passes_any(
         self, settings: TenantSettings, enqueue_ms: int, message: Message, tenant: str, key: str
     ) -> bool:
@@ -191,12 +203,9 @@ class Runs:
                 continue
             try:
                 tenant_filter = compile_filter(text)
-                self.work += (tenant_filter.unpaid + tenant_filter.cost) // PICK_MICROSECONDS
                 self.work += len(message.payload) // PICK_NAME_BYTES
-                tenant_filter.unpaid = 0
-                if tenant_filter.matches(
-                    message.headers, tenant, key, message.id, name_for(tenant_filter, message, key)
-                ):
+                event_name = name_for(tenant_filter, message, key)
+                if self._passes(tenant_filter, message, tenant, key, event_name):
                     return True
             except FilterError as error:
                 failure = error

@@ -13,6 +13,7 @@ from ipaddress import ip_address
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
+from spillway.cli.commands.check.filters import differences
 from spillway.cli.output.formatting import first_names, plural
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ ITEMS = (
     "granted-credentials",
     "held-tenants",
     "tenant-filters",
+    "filter-results",
     "consumers",
     "erased-sources",
     "unchecked",
@@ -105,6 +107,7 @@ def violations(
         *_of_catalog(destinations),
         *_of_warehouses(destinations, others),
         *_of_warehouse_routes(destinations, others, routes),
+        *_of_filters(routes, destinations),
         *_of_consumers(reports),
     ):
         subjects.setdefault((item, what), []).append(subject)
@@ -356,6 +359,21 @@ def _of_warehouse_routes(
             )
             yield from (("warehouse-routes", name, what) for name in unlisted)
             return
+
+
+def _of_filters(routes: Iterable[Route], destinations: Iterable[Destination]) -> _Found:
+    for route in routes:
+        for target in route.targets:
+            for what in differences(f"the filter for {target.destination!r}", target.filter):
+                yield "filter-results", route.source, what
+    for destination in destinations:
+        if (http := destination.http) is None:
+            continue
+        found = differences("http.warehouse_filter", http.warehouse_filter)
+        if http.batch is not None:
+            found += differences("http.batch.failed", http.batch.failed, ("body", "status"))
+            found += differences("http.batch.failed_item", http.batch.failed_item, ("item",))
+        yield from (("filter-results", destination.name, what) for what in found)
 
 
 def _of_consumers(reports: Mapping[str, DestinationReport]) -> _Found:

@@ -238,7 +238,7 @@ async def _checklist(
     from spillway.cli.commands.check.checklist import Violation, violations, warehouses_among
     from spillway.cli.commands.check.erasures import missed_sources
     from spillway.cli.commands.check.inheritance import of_tenants
-    from spillway.cli.commands.check.subscriptions import without_target
+    from spillway.cli.commands.check.subscriptions import of_subscriptions
     from spillway.client import SpillwayError
 
     matches = partial(_matches, pattern)
@@ -252,7 +252,7 @@ async def _checklist(
             reports = {one.name: one async for one in client.admin.list_destination_stats(pattern)}
         nodes = await client.cluster.checklist()
         found = violations(status, nodes, destinations, routes, reports, others)
-        found += await without_target(client.admin, routes, read_all=production)
+        found += await of_subscriptions(client.admin, routes, read_all=production)
         found += await of_tenants(client.admin, destinations, read_all=production)
         return found + await missed_sources(client.admin, datetime.now(UTC))
     except SpillwayError as error:

@@ -1,6 +1,7 @@
 """Finds tenants whose own settings combine with their destination's in a way that the operator
 should review: a URL that gets the destination's credentials by a grant, deliveries that are held,
-and a mapping's filter that applies in addition to the destination's.
+and a mapping's filter that applies in addition to the destination's. It also finds their own
+filters that `filters` warns of.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from spillway.cli.commands.check.checklist import Violation
+from spillway.cli.commands.check.filters import differences
 from spillway.client import DestinationNotFound, PermissionDenied, SpillwayError
 from spillway.contract.http.authentication import logins_of
 from spillway.contract.http.guard import GUARDS
@@ -33,20 +35,25 @@ async def of_tenants(
 ) -> list[Violation]:
     """Returns the violations of each destination, with their tenants. One more names the
     destinations that were not read to their end."""
-    targets = {one.name: one.http for one in destinations if one.http and _may_matter(one.http)}
-    unread, pending = set(targets), iter(targets.items())
+    # Those with most to find come first, as the time may not suffice for all.
+    targets = {one.name: one.http for one in destinations}
+    unread = set(targets)
+    pending = iter(sorted(targets.items(), key=lambda item: not _may_matter(item[1])))
     tenants: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     read = 0
 
-    async def read_tenants(name: str, target: HttpTarget) -> None:
+    async def read_tenants(name: str, target: HttpTarget | None) -> None:
         nonlocal read
         with suppress(DestinationNotFound, PermissionDenied):
             async for tenant in admin.list_tenants(name):
                 read += 1
                 if read > TENANTS_READ_MAX and not read_all:
                     return
-                for found in _of_endpoint(name, target, tenant.http) if tenant.http else ():
-                    tenants[found].append(tenant.name)
+                if target and tenant.http and _may_matter(target):
+                    for found in _of_endpoint(name, target, tenant.http):
+                        tenants[found].append(tenant.name)
+                for what in differences(f"the tenant's filter at {name!r}", tenant.filter):
+                    tenants["filter-results", what].append(tenant.name)
         unread.remove(name)
 
     async def read_pending() -> None:
@@ -69,8 +76,10 @@ async def of_tenants(
     return violations
 
 
-def _may_matter(target: HttpTarget) -> bool:
-    """Returns whether any tenant of a destination can violate one of these items."""
+def _may_matter(target: HttpTarget | None) -> bool:
+    """Returns whether `_of_endpoint` can find anything for a tenant of a destination."""
+    if target is None:
+        return False
     has_user = "@" in target.url
     return bool(
         has_user or any(_credentials(target)) or target.credentials_generation or _filter(target)

@@ -1,7 +1,8 @@
-"""Finds subscriptions to targets that their routes no longer have.
+"""Finds subscriptions to targets that their routes no longer have, and those with a filter that
+`filters` warns of.
 
-Such a subscription looks enabled, but has no effect: the tenant's events are accepted, and not
-delivered to that target.
+A subscription without a target looks enabled, but has no effect: the tenant's events are accepted,
+and not delivered to that target.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from spillway.cli.commands.check.checklist import Violation
+from spillway.cli.commands.check.filters import differences
 
 if TYPE_CHECKING:
     from spillway.client import Admin, Route
@@ -22,8 +24,10 @@ TENANTS_READ_MAX = 10_000
 _ENDPOINT_SUFFIX = re.compile(r"#\d+$")
 
 
-async def without_target(admin: Admin, routes: Iterable[Route], read_all: bool) -> list[Violation]:
-    """Returns a violation for each missing target, with the tenants that subscribe to it."""
+async def of_subscriptions(
+    admin: Admin, routes: Iterable[Route], read_all: bool
+) -> list[Violation]:
+    """Returns a violation for each missing target and each doubtful filter, with its tenants."""
     from spillway.client import PermissionDenied
 
     tenants: dict[tuple[str, str], dict[str, None]] = {}
@@ -35,16 +39,16 @@ async def without_target(admin: Admin, routes: Iterable[Route], read_all: bool) 
                 for name, subscription in tenant.subscriptions.items():
                     target = _ENDPOINT_SUFFIX.sub("", name)
                     if not subscription.disabled and targets.isdisjoint((name, target)):
-                        tenants.setdefault((route.source, target), {})[tenant.name] = None
+                        what = (
+                            f"the route {route.source!r} has no target {target!r}, so "
+                            "subscriptions to it get no events; add it with spillway route add "
+                            "--by-subscription, or unsubscribe these tenants"
+                        )
+                        tenants.setdefault(("subscriptions", what), {})[tenant.name] = None
+                    place = f"the filter of the subscription to {name!r} on {route.source!r}"
+                    for what in differences(place, subscription.filter):
+                        tenants.setdefault(("filter-results", what), {})[tenant.name] = None
                 read += 1
                 if read == TENANTS_READ_MAX and not read_all:
                     break
-    return [
-        Violation(
-            "subscriptions",
-            tuple(names),
-            f"the route {source!r} has no target {target!r}, so subscriptions to it get no events; "
-            "add it with spillway route add --by-subscription, or unsubscribe these tenants",
-        )
-        for (source, target), names in tenants.items()
-    ]
+    return [Violation(item, tuple(names), what) for (item, what), names in tenants.items()]

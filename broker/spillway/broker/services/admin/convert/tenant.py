@@ -266,11 +266,9 @@ def checked_filter(field: str, text: str) -> Filter:
         )
     try:
         compiled = compile_filter(text)
+        compiled.check()
     except FilterError as error:
         raise RequestError(field, str(error)) from None
-    # `never` says why the filter fails on every message, and is otherwise empty.
-    if compiled.never:
-        raise RequestError(field, compiled.never)
     return compiled
 
 

@@ -48,7 +48,7 @@ def check_feed(field: str, http: HttpTarget) -> None:
             )
     if http.warehouse_filter:
         try:
-            compile_filter(http.warehouse_filter)
+            compile_filter(http.warehouse_filter).check()
         except FilterError as error:
             raise RequestError(f"{field}.warehouse_filter", str(error)) from None
 
