@@ -115,7 +115,6 @@ class RaftGroup:
         self._barriers = Barriers()
         self._progress: dict[str, Progress] = {}
         self._connected: set[str] = set()
-        self._cannot_sleep: set[str] = set()  # peers whose version cannot sleep
         self._idle_heartbeats = 0
         # The term in which the leader has gathered `_progress`.
         self._leading_term = 0
@@ -231,11 +230,9 @@ class RaftGroup:
 
     # Connections
 
-    def connected(self, peer: str, sleeps: bool = False) -> None:
-        """Notes a new connection to a peer. What was sent over an older one no longer counts.
-        `sleeps` says whether the peer's version lets groups sleep."""
+    def connected(self, peer: str) -> None:
+        """Notes a new connection to a peer. What was sent over an older one no longer counts."""
         self._wake_up_for(peer)
-        (self._cannot_sleep.discard if sleeps else self._cannot_sleep.add)(peer)
         self._connected.add(peer)
         if peer in self._progress:
             self._restart_progress(peer)
@@ -434,7 +431,6 @@ class RaftGroup:
             and self.membership.settled
             and self.engine.applied == self.journal.last
             and 1 + sum(peer in voters for peer in connected_peers) >= self.quorum
-            and self._cannot_sleep.isdisjoint(connected_peers)
         )
 
     def _receive_sleep(self, peer: str, message: Message) -> None:

@@ -155,12 +155,6 @@ def _status(replica: RaftGroup) -> GroupStatus:
     )
 
 
-def _supports_sleep(hello: PeerHello) -> bool:
-    """Tells whether a peer's version lets groups sleep and pulses pause. Older ones do not say how
-    many processes they have."""
-    return bool(hello.processes)
-
-
 async def _let_streams_run(turn_seconds: float) -> None:
     """Yields to the event loop, more often after a longer turn.
 
@@ -634,10 +628,10 @@ class RaftHost:
             return
 
         hello = self._hellos[peer]
-        self._pulse.connected(peer, _supports_sleep(hello), self._last_turn)
+        self._pulse.connected(peer, self._last_turn)
         if self._started:
             for group in self._groups_shared_with(process_in(hello)):
-                group.connected(node_of(peer), _supports_sleep(hello))
+                group.connected(node_of(peer))
         else:
             self._try_start()
         self.peers_changed()
@@ -768,8 +762,8 @@ class RaftHost:
                 # dropped here, together with the record of its votes.
                 group.recover(node.incarnation)
         for peer in self._epochs:
-            if process_in(hello := self._hellos[peer]).has(number):
-                group.connected(node_of(peer), _supports_sleep(hello))
+            if process_in(self._hellos[peer]).has(number):
+                group.connected(node_of(peer))
         self._woken[number] = None
 
     def _check_recovered(self) -> None:

@@ -16,8 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-# The time between pulses to a peer that groups have talked to lately, or that runs an older version
-# which accepts no longer pauses.
+# The time between pulses to a peer that groups have talked to lately.
 BUSY_SECONDS = 1
 LATELY_SECONDS = 10.0
 # The time between pulses of a leader and a voter of a sleeping group; bounds how late a hanging
@@ -28,10 +27,9 @@ FAR_SECONDS_MAX = 60
 
 
 class _PeerSchedule:
-    __slots__ = ("accepts_pauses", "due", "pause", "used_at")
+    __slots__ = ("due", "pause", "used_at")
 
-    def __init__(self, accepts_pauses: bool, now: float) -> None:
-        self.accepts_pauses = accepts_pauses
+    def __init__(self, now: float) -> None:
         self.used_at = now - LATELY_SECONDS
         self.pause = BUSY_SECONDS  # as the last pulse announced
         self.due = now
@@ -45,10 +43,9 @@ class Pulse:
         self.next_at = 0.0
         """When to call `take` again."""
 
-    def connected(self, peer: str, accepts_pauses: bool, now: float) -> None:
-        """Adds a peer, whose first pulse is due at once. `accepts_pauses` says whether its version
-        accepts longer pauses than BUSY_SECONDS."""
-        self._peers[peer] = _PeerSchedule(accepts_pauses, now)
+    def connected(self, peer: str, now: float) -> None:
+        """Adds a peer, whose first pulse is due at once."""
+        self._peers[peer] = _PeerSchedule(now)
         self.next_at = now
 
     def disconnected(self, peer: str) -> None:
@@ -76,7 +73,7 @@ class Pulse:
         found = []
         for peer, known in self._peers.items():
             if news or now >= known.due:
-                if not known.accepts_pauses or now - known.used_at < LATELY_SECONDS:
+                if now - known.used_at < LATELY_SECONDS:
                     known.pause = BUSY_SECONDS
                 else:
                     known.pause = NEAR_SECONDS if peer in near else far_seconds

@@ -59,8 +59,7 @@ class PeerHello(Protocol):
 
     @property
     def processes(self) -> int:
-        """How many processes its node has; 0 if its version knows neither processes nor sleeping
-        groups."""
+        """How many processes its node has."""
 
 
 def process_in(hello: PeerHello) -> Process:

@@ -122,8 +122,6 @@ class RouteChoice(_message.Message):
 
     TARGETS_FIELD_NUMBER: _builtins.int
     SKIPPING_FIELD_NUMBER: _builtins.int
-    FAILED_FIELD_NUMBER: _builtins.int
-    OPTED_OUT_FIELD_NUMBER: _builtins.int
     LEFT_OUT_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -134,19 +132,9 @@ class RouteChoice(_message.Message):
         """Destinations that get none if they are over their budget."""
 
     @_builtins.property
-    def failed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Destinations whose filter failed on the message."""
-
-    @_builtins.property
-    def opted_out(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Destinations that the message, a Segment event, refuses. A record that is sent straight to a
-        destination has a choice only if it refuses that one.
-        """
-
-    @_builtins.property
     def left_out(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeftOutTarget]:
-        """Every target of the tenant that gets no copy, including those in `failed` and `opted_out`. Nodes
-        before 0.7.0 leave it empty.
+        """Every target of the tenant that gets no copy. A record that is sent straight to a destination
+        has a choice only if it is a Segment event that refuses that one.
         """
 
     def __init__(
@@ -154,13 +142,11 @@ class RouteChoice(_message.Message):
         *,
         targets: _abc.Iterable[_builtins.str] | None = ...,
         skipping: _abc.Iterable[_builtins.str] | None = ...,
-        failed: _abc.Iterable[_builtins.str] | None = ...,
-        opted_out: _abc.Iterable[_builtins.str] | None = ...,
         left_out: _abc.Iterable[Global___LeftOutTarget] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "left_out", b"left_out", "opted_out", b"opted_out", "skipping", b"skipping", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["left_out", b"left_out", "skipping", b"skipping", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

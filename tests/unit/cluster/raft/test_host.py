@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -255,10 +254,8 @@ def test_a_busy_shard_needs_no_heartbeats(monkeypatch: pytest.MonkeyPatch) -> No
 def test_heartbeats_are_seldom_once_everybody_knows_everything(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A node whose groups have nothing new costs its peers little, even if their version cannot
-    sleep."""
-    hello = RaftHost.hello
-    monkeypatch.setattr(RaftHost, "hello", lambda host: replace(hello(host), processes=0))
+    """A node whose groups have nothing new costs its peers little, even before they sleep."""
+    monkeypatch.setattr("spillway.cluster.raft.group.HEARTBEATS_BEFORE_SLEEP", 1 << 30)
     world = _calm(groups=2)
     node = _leader(world)
     world.run_until(world.now + 2)

@@ -89,9 +89,9 @@ def test_pulses_do_not_grow_with_the_cluster() -> None:
     the next comes within a second."""
     pulse = Pulse()
     for number in range(50):
-        pulse.connected(f"n{number}", number != 1, 0.0)
+        pulse.connected(f"n{number}", 0.0)
     sent = [peer for second in range(100) for peer, _ in pulse.take(float(second), {"n0"}, False)]
-    assert (sent.count("n0"), sent.count("n1"), len(sent)) == (25, 100, 25 + 100 + 48 * 2)
+    assert (sent.count("n0"), sent.count("n1"), len(sent)) == (25, 2, 25 + 49 * 2)
 
     pulse.used("n7", 99.5)
     assert pulse.next_at == 99.5 and pulse.take(99.5, {"n0"}, False) == [("n7", 1)]

@@ -15,26 +15,21 @@ from spillway.peer.v1.queue_view_pb2 import RouteChoice
 
 
 def encode_choice(choice: Choice) -> RouteChoice:
-    """Returns a choice in a form that nodes before 0.7.0 understand, too."""
+    """Returns a choice as a peer gets it."""
     chosen, left_out = choice
     encoded = RouteChoice(
         targets=[copy.target for copy in chosen if not copy.skip_over_budget],
         skipping=[copy.target for copy in chosen if copy.skip_over_budget],
     )
-    if left_out:
-        # Nodes before 0.7.0 read only these two lists, and not `left_out`.
-        encoded.failed.extend(drops.not_copyable(left_out))
-        encoded.opted_out.extend(drops.refused_by_event(left_out))
-        for omission in left_out:
-            encoded.left_out.add(
-                target=omission.target, reason=omission.reason, sentence=omission.sentence
-            )
+    for omission in left_out:
+        encoded.left_out.add(
+            target=omission.target, reason=omission.reason, sentence=omission.sentence
+        )
     return encoded
 
 
 def decode_choice(choice: RouteChoice) -> Choice:
-    """Returns what `encode_choice` was given. Nodes before 0.7.0 name fewer of the targets that are
-    left out."""
+    """Returns what `encode_choice` was given."""
     chosen = [CopyTo(TargetName(name), skip_over_budget=False) for name in choice.targets] + [
         CopyTo(TargetName(name), skip_over_budget=True) for name in choice.skipping
     ]
@@ -44,7 +39,4 @@ def decode_choice(choice: RouteChoice) -> Choice:
         for omission in choice.left_out
         if omission.reason in drops.NAMES
     ]
-    if not left_out:
-        left_out += [LeftOut(TargetName(name), drops.FILTER_ERROR, "") for name in choice.failed]
-        left_out += [LeftOut(TargetName(name), drops.OPT_OUT, "") for name in choice.opted_out]
     return Choice(chosen, left_out)

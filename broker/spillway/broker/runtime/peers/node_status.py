@@ -158,9 +158,5 @@ class NodeStatus(NamedTuple):
 
 def has_reliable_members(group: GroupStatus) -> bool:
     """Returns whether a status names the group's members reliably: it comes from the leader, and
-    the configuration is committed. Nodes of 0.1.0 do not name any."""
-    return (
-        group.role == "leader"
-        and group.configuration_index <= group.commit_index
-        and bool(group.voters)
-    )
+    the configuration is committed."""
+    return group.role == "leader" and group.configuration_index <= group.commit_index

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from spillway.broker.core.drops import refused_by_event
 from spillway.broker.core.entry import Option
 from spillway.broker.core.outcomes import RENUMBERED
 from spillway.broker.core.queue_names import decode_queue, is_bulk
@@ -454,7 +455,8 @@ def _encode(shard: int, batch: RecordBatch) -> bytes:
                 # Without a choice, the receiver decides again. But it reads opt-outs only in
                 # messages to routes, so an opt-out of the record's own destination is sent even
                 # without room.
-                if not number and (len(encoded) <= room or choice.opted_out == [destination]):
+                is_opt_out = refused_by_event(last_choice.left_out) == (destination,)
+                if not number and (len(encoded) <= room or is_opt_out):
                     request.choices.append(choice)
                     number = choice_numbers[encoded] = len(choice_numbers) + 1
                     room -= len(encoded)

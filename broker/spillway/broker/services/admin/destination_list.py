@@ -13,11 +13,9 @@ import fnmatch
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
-from functools import partial
 from heapq import heappop, heappush
 from typing import Any, TypeVar
 
-import grpc
 from spillway.broker.core.access import READ
 from spillway.broker.core.queue import Counters
 from spillway.broker.core.queue_names import DestinationName, encode_destination
@@ -300,8 +298,8 @@ class DestinationList:
             response.shards_missing.extend(self._shards.leaderless())
             return
         asked = pb.ListDestinationStatsRequest(names=names, quick=quick)
-        parts, response.shards_missing[:] = await self._shards.ask_each(
-            partial(self._reports_of, asked), RequiredShards.PART
+        parts, response.shards_missing[:] = await self._shards.ask_all(
+            self.ListDestinationStatsHere, asked, RequiredShards.PART
         )
         async for part in self._shards.sliced(parts):
             async for report in self._shards.sliced(part.destinations):
@@ -315,27 +313,6 @@ class DestinationList:
         facts = await self._stats.facts(request.names, 0.0 if request.quick else AGES_SECONDS)
         async for name in self._shards.sliced(request.names):
             response.destinations.add(name=name, stats=await self._stats.own(name, led, facts))
-        return response
-
-    async def _reports_of(
-        self, request: pb.ListDestinationStatsRequest, leader: str, shards: list[int]
-    ) -> pb.ListDestinationStatsResponse:
-        """Returns what a leader has counted. A node of an older version is asked for one
-        destination at a time."""
-        try:
-            return await self._shards.ask(leader, shards, self.ListDestinationStatsHere, request)
-        except grpc.aio.AioRpcError as error:
-            if error.code() is not grpc.StatusCode.UNIMPLEMENTED:
-                raise
-        response = pb.ListDestinationStatsResponse()
-        for name in request.names:
-            part = await self._shards.ask(
-                leader,
-                shards,
-                self._stats.GetDestinationStatsHere,
-                pb.GetDestinationStatsRequest(name=name),
-            )
-            response.destinations.add(name=name, stats=part.stats)
         return response
 
 

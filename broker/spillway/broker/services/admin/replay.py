@@ -117,7 +117,7 @@ class ReplayHandler:
         """See admin_service.proto."""
         await self._check(request)
         # These two fields are for use between nodes, so what the client has set is overwritten.
-        request.name_full_tenants = True
+        request.name_full_tenants = True  # Otherwise a leader of 0.8.0 raises its refusal.
         request.ClearField("full_tenants")
         request.request_id = request.request_id or str(self._context.random())
         # Without a fixed end, the replay would keep finding messages that were delivered while it
@@ -166,10 +166,6 @@ class ReplayHandler:
         part = pb.ReplayMessagesResponse()
         for leader in local.whole():
             _add(part, await self._replay(leader.number, request))
-        # A node of an older version does not read `refusal`, and would take the response for a
-        # success.
-        if part.refusal and not request.name_full_tenants:
-            raise _incomplete(request, part.refusal)
         return part
 
     async def _replay_span(

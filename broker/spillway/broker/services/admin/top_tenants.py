@@ -57,13 +57,11 @@ class TopTenants:
         parts, missing = await self._shards.ask_all(
             self.ListTopTenantsHere, wide, RequiredShards.PART, seen=visible_tenants
         )
-        # A node of an older version lists all tenants, so those that the caller may not see are
-        # removed here, too.
         found = (
             (stats.tenant, stats.messages, stats.message_bytes)
             for part in parts
             for stats in part.tenants
-            if only_tenant in (None, stats.tenant) and stats.tenant in visible_tenants
+            if only_tenant in (None, stats.tenant)
         )
         return pb.ListTopTenantsResponse(
             tenants=await self._largest(found, request.limit), shards_missing=missing

@@ -272,30 +272,8 @@ async def _merge(
             ][::-1]:
                 del part.deliveries[i]
 
-    copies = [
-        {(delivery.shard, delivery.sequence) for delivery in part.deliveries}
-        async for part in spare_time.sliced(parts)
-    ]
-
-    def token_after(position: Position) -> str:
-        """Names a success only if its failure is still to come, as a node before version 0.7.0
-        would list that success again."""
-        failure = _failure_beside(position)
-        having = [
-            part
-            for part, copies_of_part in zip(parts, copies, strict=True)
-            if (-failure.minus_shard, -failure.minus_sequence) in copies_of_part
-        ]
-        split = any(
-            _position_of(delivery) == failure
-            for part in having
-            for delivery in part.deliveries
-            if delivery.sequence == -failure.minus_sequence
-        )
-        return _token_of(position if split else failure)
-
     pager = Pager(
-        "deliveries", page_size(request.page_size), _position_of, token_after, key_in=_position_in
+        "deliveries", page_size(request.page_size), _position_of, _token_of, key_in=_position_in
     )
     # `fill` writes the page and its token into the response. It returns a token only if the page is
     # empty although leaders have more to read. Without that one, the client would take the list for

@@ -147,8 +147,8 @@ class Pager(NamedTuple):
         `response`.
 
         Items that the caller may not see are dropped before the page is cut, so that its token does
-        not name one. A node of an older version may send only such items. If none is left, this
-        returns the token with which to ask the leaders again, and otherwise "".
+        not name one. If none is left although leaders have more, this returns the token with which
+        to ask them again, and otherwise "".
         """
         lists = [getattr(page, self.field) for page in pages]
         # A leader with a further page may have the very next item. So the merged page must end

@@ -1,8 +1,6 @@
 """Says which tenants a list may have. Lists leave the others out while they read, before they cut
 pages: otherwise a page's token, or its length, would show a customer the names and keys of its
 neighbours.
-
-Nodes of older versions leave nothing out, so the node that was asked checks the entries once more.
 """
 
 from __future__ import annotations
@@ -116,7 +114,6 @@ def for_own_tenants(handler: Any, action: int) -> Any:
 
     `auth.access` lets such a call through if the caller may see any one tenant of the destination.
     All these lists also filter while they read, by `visible_tenants_in`, so this is a second check.
-    It is the only one for the dead letters that an older leader sends.
     """
     inner: Callable[[Any, Any], Awaitable[Any]] = handler.unary_unary
 

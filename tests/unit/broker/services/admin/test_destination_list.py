@@ -142,20 +142,11 @@ async def test_wrong_requests_are_refused_by_field(
         await ask(world, **fields)
 
 
-async def test_several_nodes_add_up_and_an_older_one_is_asked_for_each(world: World) -> None:
-    """The counts of all nodes are added up. An older node without this call is asked for each
-    destination by itself. The answer names shards whose node does not answer."""
+async def test_several_nodes_add_up(world: World) -> None:
+    """The counts of all nodes are added up. The answer names the shards of a silent node."""
     await world.put("a", b"1")
-    older = Peer(
-        {
-            "ListDestinationStats": grpc.aio.AioRpcError(
-                grpc.StatusCode.UNIMPLEMENTED, grpc.aio.Metadata(), grpc.aio.Metadata()
-            ),
-            "GetDestinationStats": pb.GetDestinationStatsResponse(
-                stats=pb.DestinationStats(messages=5)
-            ),
-        }
-    )
+    part = pb.ListDestinationStatsResponse(destinations=[{"name": "a", "stats": {"messages": 5}}])
+    there = Peer({"ListDestinationStats": part})
     gone = Peer(
         {
             "ListDestinationStats": grpc.aio.AioRpcError(
@@ -165,7 +156,7 @@ async def test_several_nodes_add_up_and_an_older_one_is_asked_for_each(world: Wo
     )
     own = world.node.context.shard_of(b"a\0t\0k")
     for other, messages, missing in ("n2", 6, []), ("n3", 1, [3 - own]), (None, 1, [3 - own]):
-        asked = service(world, {own: "n1", 3 - own: other}, {"n2": older, "n3": gone})
+        asked = service(world, {own: "n1", 3 - own: other}, {"n2": there, "n3": gone})
         answer = await finish(
             world,
             asked.ListDestinationStats(pb.ListDestinationStatsRequest(pattern="a"), Context()),

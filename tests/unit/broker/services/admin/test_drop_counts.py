@@ -13,7 +13,6 @@ from spillway.broker.core.erasure import DROPPED
 from spillway.broker.runtime.peers.choices import decode_choice, encode_choice
 from spillway.broker.services.traffic.produce import call_of
 from spillway.broker.telemetry.meters import Meters
-from spillway.peer.v1.queue_view_pb2 import RouteChoice
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.counts_pb2 import DropReason, ListDeliveryCountsRequest
 from spillway.v1.erasure_pb2 import EraseRequest
@@ -237,7 +236,7 @@ async def test_a_deleted_destination_leaves_no_counts_to_its_successor(hub, time
     assert await dropped(hub, "c") == {}
 
 
-def test_a_choice_keeps_its_reasons_between_nodes_and_older_nodes_are_understood():
+def test_a_choice_keeps_its_reasons_between_nodes():
     left_out = [
         drops.LeftOut("a", drops.NOT_CHOSEN, ""),
         drops.LeftOut("b", drops.CONSENT, "no Ads"),
@@ -245,8 +244,3 @@ def test_a_choice_keeps_its_reasons_between_nodes_and_older_nodes_are_understood
     ]
     sent = encode_choice(([], left_out))
     assert decode_choice(sent) == ([], left_out)
-    assert (sent.failed, sent.opted_out) == (["c"], ["b"])
-    assert decode_choice(RouteChoice(failed=["c"], opted_out=["b"]))[1] == [
-        left_out[2],
-        drops.LeftOut("b", drops.OPT_OUT, ""),
-    ]
