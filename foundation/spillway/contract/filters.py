@@ -49,9 +49,6 @@ from spillway.v1.counts_pb2 import (
 # Stands in place of a drop reason when a message is not dropped.
 PASSES = DROP_REASON_UNSPECIFIED
 
-# A feature level says what all programs of a cluster support. These are the levels of the basic
-# subset of CEL, and of the whole language.
-BASIC_LEVEL, WHOLE_LEVEL = 1, 6
 # The most characters of headers that a filter may search with macros or regular expressions.
 SCAN_BYTES_MAX = 16 << 10
 HEADER_BYTES = 128  # Handling one more header takes as long as searching this many bytes.
@@ -80,7 +77,7 @@ class Filter:
     def __init__(self, text: str) -> None:
         """Checks and compiles an expression. Raises FilterError."""
         self.text = text
-        self.level = BASIC_LEVEL  # from which on all nodes can evaluate it
+        self.is_basic = True
         self._per_byte, self._own_bytes = 0.0, 0
         self._unchecked = ""  # a basic expression that has not passed `check` yet
         events, expression = choice_in(text)
@@ -91,7 +88,6 @@ class Filter:
         if not self._only_events:
             self._compile_expression(expression)
         if events:
-            self.level = WHOLE_LEVEL
             self.unpaid += len(events) // 4
             self.size += 120 * (len(events) + len(self.patterns)) + 2 * len(text)
             self.cost += (
@@ -121,7 +117,7 @@ class Filter:
             )
         except MappingError as error:
             raise FilterError(str(error)) from None
-        self._scans, self.level = True, WHOLE_LEVEL
+        self._scans, self.is_basic = True, False
         self.unpaid, self.size = 1000 + 100 * tokens, 10_000 + 150 * len(text)
 
     def _compile_basic(self, text: str) -> None:
@@ -191,7 +187,7 @@ class Filter:
             visible_headers = {name: headers[name] for name in names if name in headers}
             other_bytes = 0
         values = "".join(visible_headers.values())
-        name_characters = 0 if self.level == BASIC_LEVEL else sum(map(len, visible_headers))
+        name_characters = 0 if self.is_basic else sum(map(len, visible_headers))
         if self._scans and len(values) + name_characters > SCAN_BYTES_MAX:
             raise FilterError(
                 f"the headers have more than {SCAN_BYTES_MAX} characters, which is the most that "
@@ -235,27 +231,16 @@ class FilterCache:
 compile_filter = FilterCache(COMPILED_BYTES_MAX).compile
 
 
-def level_of_filter(text: str) -> int:
-    """Returns the feature level that a filter needs. An invalid one needs none, as it is never
-    stored."""
+def _is_basic_in_batch(field: str, text: str) -> bool:
+    """Returns whether an expression that reads a receiver's response to a batch has no loops and
+    only basic functions. `field` is "failed", which lists the refused items, or "failed_item",
+    which reads one."""
     try:
-        return compile_filter(text).level if text else BASIC_LEVEL
-    except FilterError:
-        return BASIC_LEVEL
-
-
-def level_in_batch(field: str, text: str) -> int:
-    """Returns the feature level that an expression needs which reads a receiver's response to a
-    batch. `field` is "failed", which lists the refused items, or "failed_item", which reads one.
-    The lowest level is for what has no loops and only basic functions."""
-    try:
-        if text and not Tokens(text).is_flat(
+        return not text or Tokens(text).is_flat(
             ("body", "status") if field == "failed" else ("item",)
-        ):
-            return WHOLE_LEVEL
+        )
     except FilterError:
-        return WHOLE_LEVEL
-    return BASIC_LEVEL
+        return False
 
 
 def check_in_batch(field: str, text: str) -> None:
@@ -265,7 +250,7 @@ def check_in_batch(field: str, text: str) -> None:
     from spillway.contract.mapping.inline import check_of_batch
 
     try:
-        if level_in_batch(field, text) == BASIC_LEVEL:
+        if _is_basic_in_batch(field, text):
             # It has no loops, so it only needs to compile.
             with suppress(MappingError):  # The full check says what is wrong, and where.
                 Expression(field, spelling_in_batch(field, text), engine_only=True)
@@ -277,7 +262,7 @@ def check_in_batch(field: str, text: str) -> None:
 
 def spelling_in_batch(field: str, text: str) -> str:
     """Returns the text of `failed` or `failed_item` as the engine is to get it."""
-    return respelled(Tokens(text)) if level_in_batch(field, text) == BASIC_LEVEL else text
+    return respelled(Tokens(text)) if _is_basic_in_batch(field, text) else text
 
 
 def _kind(result: object) -> str:

@@ -25,7 +25,6 @@ from spillway.contract.filters import (
     FilterCache,
     FilterError,
     compile_filter,
-    level_of_filter,
 )
 from spillway.contract.mapping import expression, functions
 
@@ -161,7 +160,7 @@ def test_what_is_refused(text: str, says: str) -> None:
 )
 def test_the_whole_language_of_mappings_works_and_needs_a_feature_level(text: str) -> None:
     assert passes(text) is True and passes(f"!({text})") is False
-    assert (level_of_filter(text), level_of_filter("size(key) > 1")) == (6, 1)
+    assert not Filter(text).is_basic and Filter("size(key) > 1").is_basic
 
 
 @pytest.mark.parametrize(
@@ -398,7 +397,7 @@ def test_it_decides_as_if_it_had_all_headers(
         compiled = compile_filter(text)
     except FilterError:
         reject()  # it may be too costly, or fail on messages of another tenant
-    if compiled.level > 1:
+    if not compiled.is_basic:
         reject()
     variables = {"headers": headers, "tenant": tenant, "key": "1", "id": "z"}
     try:
