@@ -1,8 +1,8 @@
 """Runs a node from its start to its stop, in one process or in several.
 
 A node with several processes first runs only one, without serving clients, until it is part of a
-cluster whose feature level allows several. Only then are its stores divided. So founding, joining
-and finding out that a disk was lost happen in one place, whatever the number of processes is.
+cluster. Only then are its stores divided. So founding, joining and finding out that a disk was lost
+happen in one place, whatever the number of processes is.
 
 Companions are the dispatcher and the console that `spillway dev` runs beside a node. Kubernetes'
 probes are served from the start to the stop.

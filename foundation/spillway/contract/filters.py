@@ -235,10 +235,9 @@ def _is_basic_in_batch(field: str, text: str) -> bool:
     """Returns whether an expression that reads a receiver's response to a batch has no loops and
     only basic functions. `field` is "failed", which lists the refused items, or "failed_item",
     which reads one."""
+    variables = ("body", "status") if field == "failed" else ("item",)
     try:
-        return not text or Tokens(text).is_flat(
-            ("body", "status") if field == "failed" else ("item",)
-        )
+        return not text or Tokens(text).is_flat(variables)
     except FilterError:
         return False
 

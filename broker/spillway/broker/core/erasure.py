@@ -201,7 +201,7 @@ class Lapse(_Array, tag=8):
 
 class Redact(_Array, tag=9):
     """Replaces the stored attempts of other users, because a receiver's response to a batch may
-    name the erased user. It comes just before step 3, and needs feature level 6."""
+    name the erased user. It comes just before step 3."""
 
     tenant: bytes
     order: Order
@@ -209,8 +209,7 @@ class Redact(_Array, tag=9):
 
 
 class Unlog(_Array, tag=10):
-    """Removes records from the delivery log, as a part of step 2. They are counted as attempts. It
-    needs feature level 6."""
+    """Removes records from the delivery log, as a part of step 2. They are counted as attempts."""
 
     tenant: bytes
     order: Order

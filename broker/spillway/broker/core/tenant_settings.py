@@ -18,7 +18,7 @@ from spillway.broker.core.queue_names import DestinationName, Subject
 
 # The traits are bits. Each says that some tenant has had: any settings, a URL, an endpoint (which
 # may have credentials), a limit, a storage quota, a quota on age, a mapping, consent categories,
-# fields to drop or hash. MAPPINGS needs feature level 5, and the last two 7.
+# fields to drop or hash.
 SOME, URLS, CREDENTIALS, LIMITS, STORAGE_QUOTAS, AGES, MAPPINGS, CONSENT, FIELD_RULES = (
     1 << bit for bit in range(9)
 )

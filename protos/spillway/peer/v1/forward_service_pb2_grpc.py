@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class ForwardServiceStub:
-    """Takes the requests that a node forwards to the leader of their shard, from feature level 5 on.
+    """Takes the requests that a node forwards to the leader of their shard.
     The streams are those of spillway.v1.QueueService, but one gRPC message carries all that is ready:
     a message costs more CPU time than the small request for one shard that it would carry alone.
     """
@@ -50,7 +50,7 @@ class ForwardServiceStub:
 
 
 class ForwardServiceServicer:
-    """Takes the requests that a node forwards to the leader of their shard, from feature level 5 on.
+    """Takes the requests that a node forwards to the leader of their shard.
     The streams are those of spillway.v1.QueueService, but one gRPC message carries all that is ready:
     a message costs more CPU time than the small request for one shard that it would carry alone.
     """
@@ -91,7 +91,7 @@ def add_ForwardServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ForwardService:
-    """Takes the requests that a node forwards to the leader of their shard, from feature level 5 on.
+    """Takes the requests that a node forwards to the leader of their shard.
     The streams are those of spillway.v1.QueueService, but one gRPC message carries all that is ready:
     a message costs more CPU time than the small request for one shard that it would carry alone.
     """

@@ -27,7 +27,7 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class ForwardServiceStub:
-    """Takes the requests that a node forwards to the leader of their shard, from feature level 5 on.
+    """Takes the requests that a node forwards to the leader of their shard.
     The streams are those of spillway.v1.QueueService, but one gRPC message carries all that is ready:
     a message costs more CPU time than the small request for one shard that it would carry alone.
     """
@@ -43,7 +43,7 @@ class ForwardServiceStub:
 
 @_typing.type_check_only
 class ForwardServiceAsyncStub(ForwardServiceStub):
-    """Takes the requests that a node forwards to the leader of their shard, from feature level 5 on.
+    """Takes the requests that a node forwards to the leader of their shard.
     The streams are those of spillway.v1.QueueService, but one gRPC message carries all that is ready:
     a message costs more CPU time than the small request for one shard that it would carry alone.
     """
@@ -55,7 +55,7 @@ class ForwardServiceAsyncStub(ForwardServiceStub):
     """Takes AckRequests, and returns their AckResponses."""
 
 class ForwardServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Takes the requests that a node forwards to the leader of their shard, from feature level 5 on.
+    """Takes the requests that a node forwards to the leader of their shard.
     The streams are those of spillway.v1.QueueService, but one gRPC message carries all that is ready:
     a message costs more CPU time than the small request for one shard that it would carry alone.
     """

@@ -125,9 +125,9 @@ class ClusterMember(_message.Message):
     incarnation: _builtins.str
     """Identifies the node's store. A node that lost its disk has a new one."""
     feature_min: _builtins.int
-    """Lowest feature level of a cluster at which the node can work; 0 means 1."""
+    """Lowest feature level of a cluster at which the node can work."""
     feature_max: _builtins.int
-    """Highest feature level of a cluster at which the node can work; 0 means 1."""
+    """Highest feature level of a cluster at which the node can work."""
     def __init__(
         self,
         *,

@@ -129,9 +129,9 @@ class Hello(_message.Message):
     formed: _builtins.bool
     """The node has taken part in the cluster with this store."""
     feature_min: _builtins.int
-    """Lowest feature level of a cluster at which the node can work; 0 means 1."""
+    """Lowest feature level of a cluster at which the node can work."""
     feature_max: _builtins.int
-    """Highest feature level of a cluster at which the node can work; 0 means 1. If this is below the
+    """Highest feature level of a cluster at which the node can work. If this is below the
     cluster's level, the node is refused, because it could not read what is written.
     """
     feature_level: _builtins.int

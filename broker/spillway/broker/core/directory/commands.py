@@ -151,7 +151,7 @@ class PlaceShards(BaseCommand, tag=8):
 
 
 class Raise(BaseCommand, tag=9):
-    """Raises the feature level. The node that proposes it has seen that every node can follow."""
+    """Raises the feature level; see `features.next_level`."""
 
     level: Count
 

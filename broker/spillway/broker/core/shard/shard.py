@@ -343,8 +343,7 @@ class Shard:
             # Until this call, the accounts ignore all charges.
             self.accounts.begin(index)
         if entry.version >= VERSION_OF_DROPS:
-            # A new leader that does not know the feature level yet reads this, so that it does not
-            # go back to an older version of entries.
+            # Checkpoints and retained messages choose their rows by this.
             self.version = max(self.version, entry.version)
             if not self._tally.start_ms <= wall_ms < self._tally.end_ms:
                 self.metering.begin_hour(wall_ms)

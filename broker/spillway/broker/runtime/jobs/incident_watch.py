@@ -3,7 +3,7 @@
 A destination's queues lie in all shards, so no process can judge it alone. At each check, the meta
 group's leader gathers the `DeliveryHealth` that every process reports, and applies the rules of
 `core.diagnosis.incidents`. That happens only if a destination or route named `spillway.events`
-exists. Below the feature level HEALTH, single tenants are judged here, too.
+exists. `tenant_watch` judges single tenants.
 
 An incident is a subject whose deliveries fail, or did a moment ago. Incidents are not stored. The
 leader sends its list of them, its memory, with each request. Of two memories, the one that has been

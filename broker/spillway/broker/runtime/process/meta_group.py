@@ -514,8 +514,7 @@ class MetaRuntime:
         _raise_if_refused(change.outcome, f"token {token_id!r}", "token_id", "token_id", 0)
 
     async def raise_level(self, level: int) -> None:
-        """Raises the cluster's feature level; the caller has seen that every node can follow.
-        Raises Unavailable."""
+        """Raises the cluster's feature level. Raises Unavailable."""
         await self._propose(lambda number: directory.Raise(self.node_id, number, level))
 
     async def barrier(self) -> None:

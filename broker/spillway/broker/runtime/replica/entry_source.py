@@ -27,10 +27,7 @@ class Proposal:
         """The leader completes these when the entry is applied, or fails them if the term ends."""
 
     def notes(self) -> Notes:
-        """Returns the entry's notes, and creates them if it has none.
-
-        Call it only to add something: nodes of the first feature levels cannot read notes.
-        """
+        """Returns the entry's notes, and creates them if it has none."""
         if self.entry.notes is None:
             self.entry.notes = Notes([], [], [])
         return self.entry.notes

@@ -204,7 +204,7 @@ class PendingMaintenance(EntrySource):
     def redrive(self, key: bytes, size: int, marked: bool = False) -> asyncio.Future[bool]:
         """Puts a dead letter of `size` bytes back into its queue. The result is False if the queue
         is leased just now, or the dead letter is gone. With `marked`, the message gets the header
-        spillway-redriven, which needs the feature level REDRIVE_MARKS."""
+        spillway-redriven."""
         return self._submit(self._redrives, (key, size, marked))
 
     def purge_dead(self, key: bytes) -> asyncio.Future[None]:

@@ -296,7 +296,7 @@ class ErasureHandlers:
 
     async def _keys(self, request: Request) -> list[bytes]:
         """Returns the ordering keys of a request's users, or only `erasure.WHOLE` for the whole
-        tenant. Raises RequestError, or Unavailable during an upgrade."""
+        tenant. Raises RequestError."""
         check_name("tenant", request.tenant, empty=True)
         if request.whole_tenant and request.keys:
             raise RequestError("keys", "cannot be combined with whole_tenant")

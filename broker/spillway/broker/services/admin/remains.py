@@ -54,7 +54,7 @@ _WORDS = {
     pb.REMAINS_REASON_NOT_REPORTED: (
         False,
         "its loader applies erasures at each sync, but cannot confirm that",
-        "upgrade all loaders and nodes to 0.8.0 or later, with feature level 8",
+        "upgrade all loaders to 0.8.0 or later",
     ),
     pb.REMAINS_REASON_DELETING: (
         True,

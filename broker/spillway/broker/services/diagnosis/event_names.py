@@ -64,7 +64,7 @@ class EventNames:
 
     async def with_shapes(self, request: pb.ListEventNamesRequest) -> pb.ListEventNamesResponse:
         """Returns the response with `shapes`, which only nodes use."""
-        # ListDeliveries also checks the fields, the caller and the feature level.
+        # ListDeliveries also checks the fields and the caller.
         log = await self._deliveries.ListDeliveries(
             ListDeliveriesRequest(
                 tenant=request.tenant, destinations=request.destinations, page_size=PAGE_MAX

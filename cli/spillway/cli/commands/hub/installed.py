@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from spillway.cli.commands.init.plan import ARCHIVER, LOADER, NODE, Layout
+from spillway.contract.files.text import text_of
 
 
 class HubError(Exception):
@@ -132,6 +133,6 @@ class InstalledHub:
 def read_toml(path: Path) -> dict[str, Any]:
     """Parses a file of settings. Raises HubError and OSError."""
     try:
-        return tomllib.loads(path.read_text())
+        return tomllib.loads(text_of(path.read_bytes()))
     except ValueError as error:
         raise HubError(f"{path} is not valid TOML: {error}") from None

@@ -437,7 +437,7 @@ class Steps:
 
     async def _redact(self, led: LedShard, tenant: str, orders: list[erasure.Order]) -> None:
         """Takes the receivers' responses, which may name an erased user, out of the tenant's
-        attempts of batches. At a lower feature level, such attempts can only be removed."""
+        attempts of batches."""
         name = tenant.encode()
         order = next(
             (

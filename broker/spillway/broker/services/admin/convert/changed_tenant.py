@@ -147,7 +147,7 @@ def stored_settings(
     old: TenantSettings | None,
 ) -> TenantSettings:
     """Returns a tenant's settings after a change, as they are stored. Raises RequestError,
-    PermissionDenied, or Unavailable during an upgrade."""
+    PermissionDenied, or Unavailable."""
     stored = old or UNSET
     if stored.is_tombstone:
         old = None

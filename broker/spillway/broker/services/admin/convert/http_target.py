@@ -203,7 +203,7 @@ def _checked_value(path: str, field: Field, value: Any) -> Any:
             )
     if field.kind == CHOICES:
         return sorted(set(value))
-    # The default is stored as unset, so that naming it needs no higher feature level.
+    # The default is stored as unset, so that naming it is no change.
     return "" if value == field.default else value
 
 
