@@ -21,7 +21,8 @@ from hypothesis import HealthCheck, settings
 from spillway.cli import main
 from spillway.client.programs.connecting import OPTIONS, Option
 
-from tests.two_ends import NICENESS, TwoEnds, begins_at_the_end
+from tests.lanes import NICENESS, PROCESSES, Lane, Lanes, lane_of_process
+from tests.stages import only_compute
 
 # The promises stand outside a file of tests, and several folders import them.
 pytest.register_assert_rewrite("tests.promises.promises")
@@ -62,15 +63,15 @@ settings.register_profile(
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """Two processes for each processor: tests of real clusters wait much of their time, for
-    elections and for time limits."""
-    return len(os.sched_getaffinity(0)) * 2
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Each process imports all tests, so more processes than cores pay only if tests wait."""
+    cores = len(os.sched_getaffinity(0))
+    return cores + 1 if only_compute(config) else cores * len(PROCESSES) // 2
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> TwoEnds | None:
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Lanes | None:
     """Chooses who runs which test under `make test`."""
-    return TwoEnds(config, log) if config.getvalue("dist") == "loadgroup" else None
+    return Lanes(config, log) if config.getvalue("dist") == "loadgroup" else None
 
 
 def pytest_sessionstart() -> None:
@@ -130,8 +131,8 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
 
 @pytest.fixture(scope="session", autouse=True)
 def priority(worker_id: str) -> None:
-    """Lets tests of real nodes have the processor first; see `two_ends`."""
-    if worker_id != "master" and begins_at_the_end(worker_id):
+    """Lets tests of real nodes have the processor first; see `lanes.py`."""
+    if worker_id != "master" and lane_of_process(worker_id) is Lane.COMPUTING:
         os.nice(NICENESS)
 
 

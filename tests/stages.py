@@ -30,6 +30,7 @@ STAGES = {
     "kubernetes": "0",  # with "1", the tests of pods would compile everything again for their image
     "go": "0",
 }
+COMPUTING = {"quick", "simulations", "dispatcher", "interpreted"}  # these start few real programs
 # The stage of the tests below each path. The first path that fits counts.
 HOMES = {
     "tests/release": None,  # needs what `make release` builds
@@ -67,10 +68,6 @@ QUICK = (
     "tests/simulation/priced",
     "tests/simulation/cluster/test_cluster_simulation.py::test_a_seed_is_a_run",
 )
-# Folders of long tests with real processes come first, and those that only compute last; see
-# `two_ends.py`. All others come in between.
-FIRST = ("go", "pods", "upgrade", "torture", "delivery", "hostile", "promises", "web")
-LAST = ("scenarios", "unit", "fuzz", "properties", "simulation")
 GO_TEST_SECONDS_MAX = 1200  # a test may have to fill Go's cache first
 
 
@@ -140,15 +137,16 @@ class Selection:
     ) -> None:
         others = {item for item in items if not self.has(item.nodeid, marks_of(item))}
         config.hook.pytest_deselected(items=list(others))
-        items[:] = sorted((item for item in items if item not in others), key=_place_of)
+        items[:] = [item for item in items if item not in others]
         for item in items:
             if _is_below(item.nodeid, "tests/go"):
                 item.add_marker(pytest.mark.timeout(GO_TEST_SECONDS_MAX))
 
 
-def _place_of(item: pytest.Item) -> int:
-    order, folder = (*FIRST, "", *LAST), item.nodeid.split("/")[1]
-    return order.index(folder if folder in order else "")
+def only_compute(config: pytest.Config) -> bool:
+    """Returns whether hardly any of the chosen tests wait for real programs."""
+    stages = set(config.getoption("stage"))
+    return config.getoption("tier") == "quick" or (bool(stages) and stages <= COMPUTING)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

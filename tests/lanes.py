@@ -1,0 +1,76 @@
+"""Gives tests to pytest's processes so that the cores are busy, and real nodes still have time.
+
+Nodes under load use the processor for as long as a test lasts, so many such tests at once make
+each other slow. Most other tests of real programs wait for elections and time limits. So each
+process prefers one kind of test, its lane. The lane of the tests that only compute has a lower
+priority, and uses the time in which the others wait.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from functools import cached_property
+
+from xdist.scheduler import LoadGroupScheduling
+from xdist.workermanage import WorkerController
+
+NICENESS = 3  # of the processes that compute
+
+
+class Lane(enum.Enum):
+    """The kinds of tests. A process whose own lane is empty helps the others, in this order."""
+
+    LOADED = enum.auto()
+    WAITING = enum.auto()
+    COMPUTING = enum.auto()
+
+
+# The folders of a lane run in this order, those with long tests first. All others are WAITING.
+FOLDERS = {
+    Lane.LOADED: ("pods", "go", "upgrade", "torture", "delivery", "hostile", "promises", "web"),
+    Lane.COMPUTING: ("simulation", "properties", "fuzz", "unit", "scenarios"),
+}
+# The lanes of the processes gw0, gw1, ... Together, these five keep two cores busy.
+PROCESSES = (Lane.LOADED, Lane.COMPUTING, Lane.WAITING, Lane.LOADED, Lane.WAITING)
+
+
+def lane_of_process(worker: str) -> Lane:
+    """Returns the lane of a process with a name such as "gw0"."""
+    return PROCESSES[int(worker.removeprefix("gw")) % len(PROCESSES)]
+
+
+def place_of(test: str) -> tuple[Lane, int]:
+    """Returns the lane of a test's id, and the rank of its folder there."""
+    folder = test.removeprefix("tests/").partition("/")[0]
+    for lane, folders in FOLDERS.items():
+        if folder in folders:
+            return lane, folders.index(folder)
+    return Lane.WAITING, 0
+
+
+class Lanes(LoadGroupScheduling):
+    """Hands out tests by lane, and keeps those of an `xdist_group` together."""
+
+    @cached_property
+    def _lanes(self) -> dict[Lane, deque[str]]:
+        """Holds the keys of `workqueue`, each of a group or of a single test. xdist has put the
+        groups first, and they stay there: one that began late would hold up the end of the run."""
+        places = {key: place_of(next(iter(tests))) for key, tests in self.workqueue.items()}
+        keys = sorted(places, key=lambda key: (len(self.workqueue[key]) == 1, places[key][1]))
+        return {lane: deque(key for key in keys if places[key][0] is lane) for lane in Lane}
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        # The tests that a crashed process leaves behind are in no lane, and run last.
+        for lane in (lane_of_process(node.gateway.id), *Lane):
+            if self._lanes[lane]:
+                self.workqueue.move_to_end(self._lanes[lane].popleft(), last=False)
+                break
+        super()._assign_work_unit(node)
+
+    def _reschedule(self, node: WorkerController) -> None:
+        # After each test, xdist looks through all that a process has ever got, finished or not.
+        assigned = self.assigned_work[node]
+        for key in [key for key, tests in assigned.items() if all(tests.values())]:
+            del assigned[key]
+        super()._reschedule(node)
