@@ -115,15 +115,17 @@ _servers: dict[Any, ForkServer] = {}
 
 def start(argv: list[str], env: dict[str, str], log: Path) -> Forked | subprocess.Popen[bytes]:
     """Runs a node's command line. Forks, unless that could make a difference: with another program
-    in front, or with TLS, for which a node changes how gRPC is loaded."""
-    plain = argv[:4] == [sys.executable, "-m", "spillway.broker", "--node-id"] and not any(
-        "tls" in one for one in argv
-    )
-    if plain:
+    in front, or with a log level for gRPC, which a node with TLS must replace before loading it."""
+    if (
+        argv[:4] == [sys.executable, "-m", "spillway.broker", "--node-id"]
+        and OF_COMMANDS not in env
+    ):
         environment = {
             **{name: value for name, value in os.environ.items() if name != OF_COMMANDS},
             **env,
         }
+        if {"--tls-cert", "--peer-tls-cert"} & set(argv):
+            environment[OF_COMMANDS] = "INFO"  # as such a node sets it before it loads gRPC
         kind = (
             sum(argv[4].encode()) % SERVERS,
             frozenset(one for one in environment.items() if one[0].startswith(AT_LOADING)),
