@@ -17,13 +17,14 @@ async def until(condition, what="", seconds=SECONDS_MAX):
     such as one that returns a log.
     """
     now = asyncio.get_running_loop().time
+    start = now()
     try:
         async with asyncio.timeout(seconds) as limit:
             while True:
                 began, found = now(), condition()
                 if found := await found if asyncio.iscoroutine(found) else found:
                     return found
-                await asyncio.sleep(_pause(now() - began))
+                await asyncio.sleep(_pause(now() - began, began - start))
     except TimeoutError:
         if limit.expired():
             raise _late(what, seconds) from None
@@ -32,14 +33,14 @@ async def until(condition, what="", seconds=SECONDS_MAX):
 
 def block_until(condition, what="", seconds=SECONDS_MAX):
     """Is `until` for code without an event loop."""
-    deadline = time.monotonic() + seconds
+    start = time.monotonic()
     while True:
         began = time.monotonic()
         if found := condition():
             return found
-        if time.monotonic() > deadline:
+        if time.monotonic() > start + seconds:
             raise _late(what, seconds)
-        time.sleep(_pause(time.monotonic() - began))
+        time.sleep(_pause(time.monotonic() - began, began - start))
 
 
 def skip(seconds):
@@ -51,10 +52,11 @@ def skip(seconds):
     loop.time = lambda: before() + seconds
 
 
-def _pause(look_seconds):
+def _pause(look_seconds, waited_seconds):
     """A costly look takes CPU time from what is waited for. So the pause is 1 ms after reading a
-    variable, 0.1 s after a call of 10 ms, and 1 s after a program that ran for as long."""
-    return max(0.001, math.sqrt(look_seconds))
+    variable, 0.1 s after a call of 10 ms, and 1 s after a program that ran for as long. Each look
+    also wakes a process, so long waits look less often, which prolongs them by 2 % at most."""
+    return max(0.001, math.sqrt(look_seconds), min(waited_seconds / 50, 0.05))
 
 
 def _late(what, seconds):
