@@ -6,6 +6,7 @@ methods.
 
 from __future__ import annotations
 
+import sys
 from typing import Any
 
 from spillway.broker.services.rpc.shard_leaders import HERE, ShardLeaders
@@ -33,17 +34,16 @@ class AdminService:
 
     def __init__(self, shards: ShardLeaders, *handlers: object) -> None:
         for call in admin_service_pb2.DESCRIPTOR.services_by_name["AdminService"].methods:
+            name = sys.intern(call.name)  # Python caches the look-ups of such a name
             # The unpacking fails at start-up if a call has no handler, or more than one.
-            (handler,) = (handler for handler in handlers if hasattr(handler, call.name))
-            here = getattr(handler, call.name + HERE, None) if shards.peer else None
+            (handler,) = [handler for handler in handlers if hasattr(handler, name)]
+            here = getattr(handler, name + HERE, None) if shards.peer else None
             setattr(
                 self,
-                call.name,
+                name,
                 # Handlers raise the broker's own errors. Without this wrapper, callers would get
                 # UNKNOWN, and could not tell what is worth a retry.
-                with_statuses(
-                    getattr(handler, call.name) if here is None else shards.for_peers(here)
-                ),
+                with_statuses(getattr(handler, name) if here is None else shards.for_peers(here)),
             )
 
     def add_to(self, server: Any) -> None:
