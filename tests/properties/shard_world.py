@@ -711,6 +711,10 @@ class World:
 
     def _check_counters(self, shard: Shard) -> None:
         """Checks I7."""
+        assert not self.naive.wrong_accounts(shard.stored_bytes)
+        assert shard.drop_counts.unexpired(shard.now_ms) == self.naive.hourly_drops(
+            HOUR_MS, KEPT_HOURS
+        )
         for destination in {n.split(b"\0")[0] for n in self.naive.queues}:
             c = shard.counters[destination]
             queues = [q for n, q in self.naive.queues.items() if n.split(b"\0")[0] == destination]
@@ -770,10 +774,6 @@ class World:
                 assert shard.tenant_backlog(subject) == (len(left), sum(len(m.body) for m in left))
                 if left:
                     expected.append((*shard.tenant_backlog(subject), subject))
-            assert not self.naive.wrong_accounts(shard.stored_bytes)
-            assert shard.drop_counts.unexpired(shard.now_ms) == self.naive.hourly_drops(
-                HOUR_MS, KEPT_HOURS
-            )
             assert shard.top_tenants(destination, 99) == sorted(expected, reverse=True)
             assert shard.queue_names(destination + b"\0", b"", 1 << 20) == sorted(
                 n
