@@ -19,7 +19,7 @@ import pytest
 import yaml
 from kubernetes_validate import utils
 from spillway.broker.app import STOP_GRACE_SECONDS
-from spillway.broker.config import load, members_of
+from spillway.broker.config import load, members_of, parser, settings
 from spillway.broker.core.directory import NODES_MAX
 from spillway.client.programs.servers import LIVE, READY
 from spillway.cluster.raft.host import STOP_SECONDS
@@ -379,8 +379,9 @@ CASES: dict[str, Values] = {
 
 @pytest.mark.parametrize("case", CASES)
 def test_lint(case: str) -> None:
-    """Helm's own linter finds nothing wrong, with the oldest and the newest Kubernetes."""
-    for version in ("v1.27.0", "v1.37.0"):
+    """Helm's own linter finds nothing wrong with the newest Kubernetes, which has deprecated the
+    most. No template of these cases depends on the version, so one shows the oldest."""
+    for version in ("v1.27.0", "v1.37.0") if case == "all in one step" else ("v1.37.0",):
         report = helm_python.lint(PATH, complete(CASES[case]), strict=True, kube_version=version)
         assert not report["errors"] and not [m for m in report["messages"] if m["severity"] > 1], (
             report
@@ -393,8 +394,14 @@ def test_kubernetes_takes_every_object(case: str) -> None:
     resources are left out, as they have schemas of their own."""
     for one in render(CASES[case]):
         if one["kind"] not in CUSTOM:
-            for version in KUBERNETES:
-                kubernetes_validate.validate(one, version, strict=True)
+            validate(json.dumps(one))
+
+
+@cache
+def validate(text: str) -> None:
+    """Most objects are the same in many cases."""
+    for version in KUBERNETES:
+        kubernetes_validate.validate(json.loads(text), version, strict=True)
 
 
 def test_what_an_installation_makes() -> None:
@@ -468,9 +475,9 @@ def test_the_broker_takes_the_settings(case: str, tmp_path: Path) -> None:
     be."""
     values = CASES[case]
     founders = values.get("founders", 3)
-    names = {}
+    names, flags = {}, parser()
     for ordinal, path in files(values, tmp_path):
-        config = load(["--config", str(path)], {})
+        config = settings(vars(flags.parse_args(["--config", str(path)])), {})
         names[ordinal] = config.node_id
         if ordinal >= founders:
             assert config.join and not config.peers and config.advertise
