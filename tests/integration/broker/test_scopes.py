@@ -472,9 +472,11 @@ def test_a_call_with_every_kind_of_token(node: Node, name: str) -> None:
     error shows what belongs to others."""
     found = {}
     said = {}
+    node.restore()
     for head, token in node.tokens.items():
-        node.restore()
         allowed, said[head] = node.call(name, request_of(name), token)
+        if allowed and not name.startswith(("Get", "List")):
+            node.restore()
         found[head] = "yes" if allowed else "-"
         for word in HIDDEN[head]:
             assert word not in said[head], head
