@@ -13,18 +13,33 @@ from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.features import LEVEL_MAX
 
 from tests.simulation.__main__ import REPLAY, some
+from tests.simulation.cluster.faults import Faults
 from tests.simulation.cluster.mutations import SEEN, checker_of
 from tests.simulation.cluster.scenes import SCENES, play
 from tests.simulation.cluster.violation import Violation
 from tests.simulation.cluster.world import Options, World
-from tests.simulation.dispatcher.world import has_dispatcher, world_of
+from tests.simulation.dispatcher.world import world_of
 
 ROOT = Path(__file__).parents[3]
+SEEDS = (0, 2, 14, 17, 23, 26, 27)  # `make sim` runs thousands
+SHORT_SEED = 14
 
 
-@pytest.mark.parametrize(
-    "seed", [seed for seed in (*range(5), *range(11, 28)) if not has_dispatcher(seed)]
-)
+def test_the_seeds_have_each_kind_of_fault_and_load() -> None:
+    """If the draw of options changes, this says that other seeds must be chosen."""
+    drawn = []
+    for world in map(world_of, SEEDS):
+        drawn.append(world.options)
+        world.loop.close()
+    assert {kind for options in drawn for kind in options.faults} == set(Faults.KINDS)
+    assert {options.nodes for options in drawn} == {1, 3, 5}
+    assert any(options.processes > 1 for options in drawn)
+    of_clients = "applications", "simple", "dedup", "ttl", "routes", "subscriptions", "tenants"
+    for load in (*of_clients, "operator", "purges", "erasures", "changes", "drains"):
+        assert {bool(getattr(options, load)) for options in drawn} == {False, True}, load
+
+
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_cluster_keeps_its_promises_whatever_fails(seed: int) -> None:
     """A cluster keeps the promises I1 to I7 under every fault. Once the faults end, everything is
     delivered."""
@@ -138,11 +153,7 @@ def test_test_events_are_stored_once_whatever_fails() -> None:
 
 @pytest.mark.parametrize(
     ("number", "applications"),
-    [
-        (4, False),
-        pytest.param(5, False, marks=pytest.mark.slow),
-        pytest.param(9, True, marks=pytest.mark.slow),
-    ],
+    [(4, False), pytest.param(9, True, marks=pytest.mark.slow)],
 )
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently
@@ -156,22 +167,21 @@ def test_a_seed_is_a_run(number: int, applications: bool) -> None:
         check=True,
         env={**os.environ, "PYTHONHASHSEED": "2", "SPILLWAY_NATIVE": "0"},
     ).stdout
-    for seed in (number + 1, number):
+    for seed in (SHORT_SEED, number):
         world = world_of(seed)
         world.run()
     assert world.options.applications is applications
     assert f"trace {world.digest};".encode() in trace and trace.count(b"\n") > 100
 
 
-@pytest.mark.timeout(600)
-def test_a_hundred_nodes() -> None:
-    """A hundred nodes keep the same promises. Seven vote in the meta group, and all others follow
-    it."""
+def test_forty_nodes() -> None:
+    """A large cluster keeps the same promises. Seven nodes vote in the meta group, and all others
+    follow it. `make sim ARGS="--nodes 100"` runs larger ones."""
     world = World(
         1,
         Options(
-            nodes=100,
-            shards=32,
+            nodes=40,
+            shards=16,
             seconds=2.0,
             producers=2,
             consumers=1,
@@ -192,5 +202,5 @@ def test_a_hundred_nodes() -> None:
     world.faults.begin = begin_with_a_kill
     counts = world.run()
     meta = world.configurations.last(0)[1]
-    assert (len(meta.voters), len(meta.learners)) == (7, 93)
+    assert (len(meta.voters), len(meta.learners)) == (7, 33)
     assert killed == [True] and counts["acknowledged"] >= 40
