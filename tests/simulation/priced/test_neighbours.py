@@ -55,15 +55,14 @@ MUTANTS = {  # each with the row that shows it
 }
 
 
-def test_a_flood_does_not_delay_quiet_customers():
-    found = row("flood", ONE)
-    assert not found.missed, str(found)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ROWS)
-def test_the_rule_holds_on_three_nodes_that_share_two_cores(name):
-    found = row(name, THREE)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name == "flood" else pytest.mark.slow) for name in ROWS]
+)
+def test_no_noisy_neighbour_delays_quiet_customers(name):
+    """A row has as many nodes as its mutant. The others have one, which takes half the time, and
+    meet three nodes in the row `all`. `make sim-priced` runs every row with both."""
+    nodes = next((setting.nodes for shown, setting, *_ in MUTANTS.values() if shown == name), 1)
+    found = row(name, Setting(nodes))
     assert not found.missed, str(found)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
@@ -36,6 +37,12 @@ async def _script(stage: _Stage) -> None:
     await asyncio.sleep(3 * EVERY_SECONDS)
     await stage.operator._act("resume", ARCHIVED)
     await stage.erase(ANN)
+
+
+def _play() -> Counter[str]:
+    """Without faults, warehouses come to rest much sooner than a seed must allow."""
+    with patch("tests.simulation.warehouse.world.REST_SECONDS", 30.0):
+        return _Stage(0, LONE, _script).run()
 
 
 def _from_the_start(archive, span, cursor, on_damage, merged=sync.merged):
@@ -76,12 +83,12 @@ def test_events_are_loaded_once_and_erased_ones_go_whatever_fails() -> None:
 
 
 def test_the_script_passes_without_a_mutation() -> None:
-    assert _Stage(0, LONE, _script).run()["rows erased"]
+    assert _play()["rows erased"]
 
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("checker", MUTATIONS)
 def test_a_wrong_watermark_cursor_erasure_or_count_is_seen(checker: str) -> None:
     with MUTATIONS[checker](), pytest.raises(Violation) as raised:
-        _Stage(0, LONE, _script).run()
+        _play()
     assert raised.value.rule == checker, raised.value
