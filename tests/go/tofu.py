@@ -67,6 +67,9 @@ class Tofu:
             "AWS_EC2_METADATA_DISABLED": "true",
             "TF_INPUT": "0",
             "GOGC": "400",
+            # The keys for talking to a provider take most of a command's CPU time. A provider that
+            # is installed as users do still gets them.
+            **({"TF_DISABLE_PLUGIN_TLS": "1"} if provider else {}),
             **environment,
         }
 
