@@ -31,7 +31,7 @@ from testkit.ports import free_ports
 from tests.helm.chart import PATH, Values, complete, find, render
 from tests.helm.rollouts import Nodes
 from tests.helm.test_chart import CASES, CUSTOM, pod_templates
-from tests.upgrade.release import write_source
+from tests.upgrade.release import LAST, write_source
 from tests.waiting import block_until
 
 BIN = Path(os.environ.get("SPILLWAY_KUBE_BIN") or Path(__file__).parents[2] / "build/kube/bin")
@@ -390,7 +390,7 @@ def test_a_release_without_the_policy_is_upgraded_only_if_that_is_safe(
     api: Api, tmp_path: Path
 ) -> None:
     """It needs no cluster-wide rights until it asks for the policy."""
-    write_source("3d0a1466", tmp_path, "helm")  # 0.6.0
+    write_source(LAST.commit, tmp_path, "helm")
     nodes = Nodes(api, "released")
     with api.controller(), api.helm("released") as helm:
 
