@@ -68,6 +68,8 @@ type Client struct {
 	life      context.Context
 	end       context.CancelCauseFunc
 	silentAt  atomic.Pointer[time.Time] // when a process that spread had chosen last failed to respond in time
+
+	allNodesPass atomic.Bool // see versionCheck
 }
 
 // NewClient checks the configuration. It does not connect yet, so a program can start while the cluster is away.

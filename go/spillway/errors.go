@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	pb "spillway.example/go/spillwayv1"
@@ -21,6 +22,8 @@ var (
 	ErrLeaseLost = errors.New("spillway: the lease has ended")
 	// ErrClosed means that the producer or the client is closed.
 	ErrClosed = errors.New("spillway: closed")
+	// ErrNodeTooOld means that a node is older than this client supports. The call was not made.
+	ErrNodeTooOld = status.Error(codes.Unimplemented, "the node is too old for this client; first upgrade every node to 0.8.0 or later")
 )
 
 // Error says why a record, a settlement or a setting was refused.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
@@ -50,8 +51,9 @@ func (c *Client) newStreamPath() *path {
 }
 
 func (c *Client) dial(address string) (*link, error) {
+	check := &versionCheck{allPass: &c.allNodesPass}
 	// gRPC's own resolver would keep the old address of a restarted pod for 30 s.
-	connection, err := grpc.NewClient("passthrough:///"+address, c.options...)
+	connection, err := grpc.NewClient("passthrough:///"+address, slices.Concat(check.options(), c.options)...)
 	if err != nil {
 		return nil, invalid("DialOptions", "%v", err)
 	}
@@ -142,7 +144,7 @@ func (c *Client) isFinal(err error, token string) bool {
 	case codes.Unauthenticated:
 		return c.token.value() == token
 	}
-	return errors.Is(err, ErrClosed) || errors.As(err, new(*Error))
+	return errors.Is(err, ErrClosed) || errors.Is(err, ErrNodeTooOld) || errors.As(err, new(*Error))
 }
 
 // retrying waits before the next attempt. A first failure is usual when nodes restart, and a long outage logs rarely.

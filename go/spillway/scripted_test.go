@@ -27,12 +27,14 @@ type scripted struct {
 	pb.UnimplementedQueueServiceServer
 	pb.UnimplementedAdminServiceServer
 	lease time.Duration // the default is one hour
+	isOld bool          // it does not know ListSources
 
 	mu      sync.Mutex
 	seen    []string
 	stop    context.CancelFunc
 	replays atomic.Int64
 	keys    atomic.Int64
+	probes  atomic.Int64
 }
 
 func (n *scripted) Lease(stream pb.QueueService_LeaseServer) error {
@@ -67,6 +69,13 @@ func (n *scripted) Ack(stream pb.QueueService_AckServer) error {
 		n.mu.Unlock()
 		stream.Send(&response)
 	}
+}
+
+func (n *scripted) ListSources(context.Context, *pb.ListSourcesRequest) (*pb.ListSourcesResponse, error) {
+	if n.probes.Add(1); n.isOld {
+		return nil, status.Error(codes.Unimplemented, "")
+	}
+	return nil, status.Error(codes.PermissionDenied, "the token has no read scope")
 }
 
 func (n *scripted) ReplayMessages(context.Context, *pb.ReplayMessagesRequest) (*pb.ReplayMessagesResponse, error) {
@@ -213,5 +222,26 @@ func TestAResponseThatDoesNotFitItsRequestIsAFailure(t *testing.T) {
 	}
 	if fates := fatesOf(2, &pb.AckResponse{Errors: stray}, nil); !fates[0].passing || !fates[1].passing {
 		t.Errorf("%+v", fates)
+	}
+}
+
+func TestANodeThatIsTooOldGetsNoCalls(t *testing.T) {
+	n := &scripted{isOld: true}
+	c := n.client(t)
+	_, ofCall := c.Admin().CreateWriteKey(t.Context(), &pb.CreateWriteKeyRequest{})
+	ofStream := c.Consume(t.Context(), ConsumerConfig{Destination: "d"}, func(context.Context, *Message) error { return nil })
+	if !errors.Is(ofCall, ErrNodeTooOld) || !errors.Is(ofStream, ErrNodeTooOld) || n.keys.Load() > 0 {
+		t.Fatalf("got %v and %v, after %d calls", ofCall, ofStream, n.keys.Load())
+	}
+}
+
+func TestAConnectionChecksTheVersionOnce(t *testing.T) {
+	n := &scripted{}
+	c := n.client(t)
+	for range 2 {
+		c.Admin().ListTokens(t.Context(), &pb.ListTokensRequest{})
+	}
+	if probes := n.probes.Load(); probes != 1 {
+		t.Fatalf("the node was asked %d times", probes)
 	}
 }

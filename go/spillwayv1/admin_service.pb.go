@@ -1598,10 +1598,10 @@ type HttpTarget struct {
 	RedirectsMax uint32 `protobuf:"varint,7,opt,name=redirects_max,json=redirectsMax,proto3" json:"redirects_max,omitempty"`
 	// Overrides how HTTP status codes are handled; see docs/deliver/retries.md. A key is a status
 	// from 300 to 999, such as "404", or a class such as "5xx". An exact status takes precedence over
-	// its class. Returns UNAVAILABLE while any node is too old to support this field.
+	// its class.
 	Statuses map[string]StatusOutcome `protobuf:"bytes,8,rep,name=statuses,proto3" json:"statuses,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value,enum=spillway.v1.StatusOutcome"`
 	// Content-Type for messages that do not set that header. If empty, the type is detected from the
-	// payload. Returns UNAVAILABLE while any node is too old to support this field.
+	// payload.
 	ContentType string `protobuf:"bytes,9,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
 	// "PUT" or "PATCH"; if empty, POST. This field and the following ones exist since 0.4.0.
 	Method string `protobuf:"bytes,10,opt,name=method,proto3" json:"method,omitempty"`
@@ -1612,11 +1612,9 @@ type HttpTarget struct {
 	// Up to 16 named references to secrets that only dispatchers can read: "file:PATH" under their
 	// `--secrets-dir`, or "env:SPILLWAY_SECRET_...". Write `${name}` to use a secret in the path or
 	// query of `url`, or in `headers`, `values`, `signing_secrets`, `oauth2` or `tls`. Each secret is
-	// also available as an entry of `values`. If the target uses a feature that older dispatchers
-	// lack, such as sealed secrets or a `mapping`, nodes add a marker entry like "(needs 0.5.0)",
-	// which stops those dispatchers from sending. The marker lists the new fields. An update that has
-	// the marker but lacks one of these fields is rejected, because an older client may have dropped
-	// the field.
+	// also available as an entry of `values`. For the programs of the previous release, nodes may add
+	// marker entries like "(needs 0.9.0)", which need no action. An update that has this marker but
+	// lacks a field that it lists is rejected, because an older client may have dropped the field.
 	Secrets map[string]string `protobuf:"bytes,13,rep,name=secrets,proto3" json:"secrets,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Sends many messages in a request, if set.
 	Batch *Batch `protobuf:"bytes,14,opt,name=batch,proto3" json:"batch,omitempty"`
@@ -1624,41 +1622,35 @@ type HttpTarget struct {
 	// until its URL is set. `concurrency_max` then applies per tenant.
 	UrlPerTenant bool `protobuf:"varint,15,opt,name=url_per_tenant,json=urlPerTenant,proto3" json:"url_per_tenant,omitempty"`
 	// The number of requests at a time adapts to the receiver's latency and failures, up to 8192.
-	// `concurrency_max` must then be 0 or 16, and is returned as 16: dispatchers before 0.5.0 use it.
-	// Returns UNAVAILABLE while a node of the cluster is older than 0.5.0.
+	// `concurrency_max` must then be 0 or 16, and is returned as 16.
 	ConcurrencyAuto bool `protobuf:"varint,16,opt,name=concurrency_auto,json=concurrencyAuto,proto3" json:"concurrency_auto,omitempty"`
 	// Settings that are not inherited when a tenant uses its own URL or token URL. "credentials"
 	// withholds the destination's `headers`, `values`, `oauth2`, `aws`, `tls` and `secrets`.
-	// "private_addresses" withholds `allow_private_addresses`. Returns UNAVAILABLE while any node is
-	// older than 0.5.0. Dispatchers before 0.5.0 ignore this field.
+	// "private_addresses" withholds `allow_private_addresses`.
 	WithholdFromTenants []string `protobuf:"bytes,17,rep,name=withhold_from_tenants,json=withholdFromTenants,proto3" json:"withhold_from_tenants,omitempty"`
 	// "gzip" compresses request bodies, unless the message or `headers` has a Content-Encoding.
-	// Signatures and `batch.bytes_max` apply to the uncompressed body. Returns UNAVAILABLE while a
-	// node of the cluster is older than 0.5.0. Dispatchers before 0.5.0 ignore it.
+	// Signatures and `batch.bytes_max` apply to the uncompressed body.
 	Compression string `protobuf:"bytes,18,opt,name=compression,proto3" json:"compression,omitempty"`
 	// Expiry times of rotated signing secrets, in RFC 3339, keyed by a digest of the secret.
 	// RotateSigningSecret sets them, and updates that omit this field preserve them. The first secret
-	// never expires. Dispatchers before 0.5.0 keep signing with all secrets.
+	// never expires.
 	SigningSecretEnds map[string]string `protobuf:"bytes,19,rep,name=signing_secret_ends,json=signingSecretEnds,proto3" json:"signing_secret_ends,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Transforms requests and interprets responses, if set. Returns UNAVAILABLE while any node is
-	// older than 0.5.0. Dispatchers before 0.5.0 send nothing to such a target.
+	// Transforms requests and interprets responses, if set.
 	Mapping *HttpMapping `protobuf:"bytes,20,opt,name=mapping,proto3" json:"mapping,omitempty"`
 	// Named values, such as an API key. Expressions read them as `values.NAME`, and `batch.wrapper`
 	// as `${NAME}`. Up to 32 values and 8 KiB in total. They are treated as secrets. Since 0.5.0.
 	Values map[string]string `protobuf:"bytes,21,rep,name=values,proto3" json:"values,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Signs requests for AWS, if set. Cannot be combined with other authentication. Since 0.5.0.
 	Aws *AwsLogin `protobuf:"bytes,22,opt,name=aws,proto3" json:"aws,omitempty"`
-	// Adds a signature in a format of your own, if set. Returns UNAVAILABLE while a node of the
-	// cluster is older than 0.6.0. Dispatchers before 0.6.0 send nothing for such a target.
+	// Adds a signature in a format of your own, if set.
 	Signature *Signature `protobuf:"bytes,28,opt,name=signature,proto3" json:"signature,omitempty"`
 	// Makes the destination a warehouse: "postgres", "parquet" or "iceberg". `spillway load` then
 	// loads each tenant's archived events into tables at the tenant's URL, and dispatchers ignore the
-	// destination. Requires `url_per_tenant`, and cannot be changed later. Returns UNAVAILABLE while
-	// a node of the cluster is older than 0.7.0.
+	// destination. Requires `url_per_tenant`, and cannot be changed later.
 	Warehouse string `protobuf:"bytes,29,opt,name=warehouse,proto3" json:"warehouse,omitempty"`
 	// Up to 100 paths of fields, such as "context.traits.email", that are removed from each event
 	// before it is mapped, sent or loaded. They apply to all tenants, whatever their URLs. This field
-	// and the following ones exist since 0.7.0. Older dispatchers send nothing for such a target.
+	// and the following ones exist since 0.7.0.
 	DropFields []string `protobuf:"bytes,30,rep,name=drop_fields,json=dropFields,proto3" json:"drop_fields,omitempty"`
 	// Up to 100 paths of fields whose values are replaced with their keyed hashes.
 	HashFields []string `protobuf:"bytes,31,rep,name=hash_fields,json=hashFields,proto3" json:"hash_fields,omitempty"`
@@ -1679,17 +1671,16 @@ type HttpTarget struct {
 	WarehouseFilter string `protobuf:"bytes,35,opt,name=warehouse_filter,json=warehouseFilter,proto3" json:"warehouse_filter,omitempty"`
 	// For a warehouse: how many tables of events each tenant may have, up to 4,000. 0 means 1,000.
 	// The names in a tenant's tracking plan always get a table, and places are kept for them. Since
-	// 0.8.0. Older loaders load nothing for a warehouse that sets it.
+	// 0.8.0.
 	WarehouseTablesMax uint32 `protobuf:"varint,36,opt,name=warehouse_tables_max,json=warehouseTablesMax,proto3" json:"warehouse_tables_max,omitempty"`
 	// Says that `url` is the operator's own program, which passes events on. No response, or a status
 	// of 500 or more for a whole request, is then an outage of the destination. It counts no attempt,
 	// and never parks or disables a tenant. Requests do not use the dispatcher's egress proxy. Cannot
 	// be combined with `url_per_tenant`, and does not apply to a tenant with its own URL. Since
-	// 0.8.0. Older dispatchers send nothing for such a target.
+	// 0.8.0.
 	Relay bool `protobuf:"varint,37,opt,name=relay,proto3" json:"relay,omitempty"`
 	// Also sends the three headers of Standard Webhooks under Svix's names: `svix-id`,
-	// `svix-timestamp` and `svix-signature`. Since 0.8.0. Older dispatchers send nothing for such a
-	// target.
+	// `svix-timestamp` and `svix-signature`. Since 0.8.0.
 	SvixHeaders bool `protobuf:"varint,38,opt,name=svix_headers,json=svixHeaders,proto3" json:"svix_headers,omitempty"`
 	// Output only: changes when the destination gets another origin and leaves the credentials behind.
 	// A tenant's credentials for the shared URL are sent only while its endpoint has the same number.
@@ -2462,14 +2453,14 @@ type GetDestinationRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The destination's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Up to 100 more destinations to return. Since 0.4.0; older nodes ignore them.
+	// Up to 100 more destinations to return. Since 0.4.0.
 	OtherNames []string `protobuf:"bytes,2,rep,name=other_names,json=otherNames,proto3" json:"other_names,omitempty"`
 	// If `name` does not exist, responds without `destination` instead of with NOT_FOUND. If the
 	// response is `complete`, every destination that is missing from it does not exist. Since 0.4.0.
 	AllowMissing bool `protobuf:"varint,3,opt,name=allow_missing,json=allowMissing,proto3" json:"allow_missing,omitempty"`
 	// The oldest acceptable version of the destination: its `etag` as a number, such as a lease's
 	// `destination_revision`. A node that has not seen that version yet returns UNAVAILABLE, so that
-	// the caller tries another node. Since 0.7.0; older nodes ignore it.
+	// the caller tries another node. Since 0.7.0.
 	RevisionMin   uint64 `protobuf:"varint,4,opt,name=revision_min,json=revisionMin,proto3" json:"revision_min,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2910,8 +2901,7 @@ type GetDestinationStatsRequest struct {
 	// The destination's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Returns without waiting to find the oldest message, which can take seconds if there are very
-	// many queues. The search continues in the background for later calls. Nodes before 0.5.0 always
-	// wait.
+	// many queues. The search continues in the background for later calls.
 	Quick         bool `protobuf:"varint,2,opt,name=quick,proto3" json:"quick,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4335,8 +4325,7 @@ type PurgeDeadLettersRequest struct {
 	Tenant *string `protobuf:"bytes,2,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
 	// Dry run: returns the count without changing anything.
 	ValidateOnly bool `protobuf:"varint,3,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// If set, deletes only this dead letter. Nodes before 0.4.0 ignore the field, and delete all dead
-	// letters.
+	// If set, deletes only this dead letter.
 	Only *DeadLetterId `protobuf:"bytes,4,opt,name=only,proto3" json:"only,omitempty"`
 	// If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
 	// level 9. An earlier node ignores the field and selects all, so check the level first, with
@@ -4545,8 +4534,7 @@ type RedriveDeadLettersRequest struct {
 	MessagesPerSecond float64 `protobuf:"fixed64,4,opt,name=messages_per_second,json=messagesPerSecond,proto3" json:"messages_per_second,omitempty"`
 	// Dry run: returns the count without changing anything.
 	ValidateOnly bool `protobuf:"varint,5,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
-	// If set, redrives only this dead letter. Nodes before 0.4.0 ignore the field, and redrive all
-	// dead letters.
+	// If set, redrives only this dead letter.
 	Only *DeadLetterId `protobuf:"bytes,6,opt,name=only,proto3" json:"only,omitempty"`
 	// If set, selects only the dead letters of this group of SummarizeDeadLetters. Needs feature
 	// level 9. An earlier node ignores the field and selects all, so check the level first, with
@@ -8513,7 +8501,7 @@ type Tenant struct {
 	// error, the message is dead-lettered. A change applies to later messages.
 	Filter string `protobuf:"bytes,5,opt,name=filter,proto3" json:"filter,omitempty"`
 	// Identifies this version of the settings. PatchTenants checks it if it is set; UpdateTenants
-	// ignores it. Empty below feature level 5.
+	// ignores it.
 	Etag string `protobuf:"bytes,6,opt,name=etag,proto3" json:"etag,omitempty"`
 	// The route's targets with `by_subscription` that this tenant uses, by name; up to 100. "hooks#2"
 	// stands for its second endpoint in "hooks"; see `tenant_endpoints_max`. Since 0.5.0.
@@ -8525,7 +8513,7 @@ type Tenant struct {
 	DisabledReason string `protobuf:"bytes,9,opt,name=disabled_reason,json=disabledReason,proto3" json:"disabled_reason,omitempty"`
 	// Delivers only events with one of these names, and deletes the others; up to 200. They must pass
 	// `filter`, too. If empty, all names are allowed. Since 0.6.0. In a new entry, `*` matches any
-	// text, which needs feature level 7; see `event_patterns`.
+	// text; see `event_patterns`.
 	Events []string `protobuf:"bytes,17,rep,name=events,proto3" json:"events,omitempty"`
 	// Output only: the entries of `events` that are patterns. An entry with a `*` that is missing
 	// here was stored by 0.6.0, and is matched literally for as long as it stays in `events`. Rewrite
@@ -9776,12 +9764,10 @@ type DeleteTenantsRequest struct {
 	// events can then be delivered with those fields. Without this, the call fails with
 	// INVALID_ARGUMENT if a tenant has such rules. Since 0.7.0.
 	DeleteFieldRules bool `protobuf:"varint,3,opt,name=delete_field_rules,json=deleteFieldRules,proto3" json:"delete_field_rules,omitempty"`
-	// Dry run: returns the response without changing anything. Needs feature level 8. A node of an
-	// earlier version ignores this field and deletes the settings, so check the level first, with
-	// GetNodeStatus. Since 0.8.0.
+	// Dry run: returns the response without changing anything. Since 0.8.0.
 	ValidateOnly bool `protobuf:"varint,4,opt,name=validate_only,json=validateOnly,proto3" json:"validate_only,omitempty"`
 	// First deletes the tenants' waiting messages permanently, as PurgeMessages does. Dead letters
-	// stay. Needs feature level 8, as `validate_only` does. Since 0.8.0.
+	// stay. Since 0.8.0.
 	Purge bool `protobuf:"varint,5,opt,name=purge,proto3" json:"purge,omitempty"`
 	// With "http", the tenants' messages may go to the destination's URL and with its credentials in
 	// place of their own, both waiting and later ones. Since 0.9.0.
@@ -10311,8 +10297,7 @@ type RouteTarget struct {
 	// `by_subscription`. With `by_subscription`, SKIP also skips messages that are too large for the
 	// target.
 	OverBudget OverBudget `protobuf:"varint,3,opt,name=over_budget,json=overBudget,proto3,enum=spillway.v1.OverBudget" json:"over_budget,omitempty"`
-	// Only tenants that subscribe to this target get copies; see Tenant. Nodes before 0.5.0 ignore
-	// this field, and do not return it.
+	// Only tenants that subscribe to this target get copies; see Tenant.
 	BySubscription bool `protobuf:"varint,4,opt,name=by_subscription,json=bySubscription,proto3" json:"by_subscription,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

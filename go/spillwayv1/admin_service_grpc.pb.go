@@ -130,8 +130,8 @@ type AdminServiceClient interface {
 	// Deletes an empty destination, including its policy, pauses and circuit breakers. Returns
 	// INVALID_ARGUMENT if it has messages, dead letters or tenant settings, or if a route leads to
 	// it. Returns NOT_FOUND if it does not exist, or ABORTED if `etag` is set and outdated. With
-	// auto-create, the next message creates the destination again. From feature level 5 on, its
-	// retained messages, attempts, dedup ids, counts and subscriptions are also deleted.
+	// auto-create, the next message creates the destination again. Its retained messages, attempts,
+	// dedup ids, counts and subscriptions are also deleted.
 	DeleteDestination(ctx context.Context, in *DeleteDestinationRequest, opts ...grpc.CallOption) (*DeleteDestinationResponse, error)
 	// Returns one destination. Returns NOT_FOUND if it does not exist.
 	GetDestination(ctx context.Context, in *GetDestinationRequest, opts ...grpc.CallOption) (*GetDestinationResponse, error)
@@ -194,11 +194,11 @@ type AdminServiceClient interface {
 	// Finds the copies of a message by its id, among queued messages, dead letters, retained messages
 	// and recent attempts. Each page searches for about 0.1 s, and may be empty. One page is usually
 	// enough, unless the node is busy or has not indexed its backlog yet. Returns NOT_FOUND if the
-	// destination does not exist. Returns UNAVAILABLE below feature level 5. Since 0.5.0.
+	// destination does not exist. Since 0.5.0.
 	SearchMessages(ctx context.Context, in *SearchMessagesRequest, opts ...grpc.CallOption) (*SearchMessagesResponse, error)
 	// Lists a user's undelivered messages at all destinations of a tenant, or finds the tenants that
-	// have the user. ListDeliveries has the user's past deliveries. Each page searches for about
-	// 0.1 s, and may be empty. Returns UNAVAILABLE below feature level 8. Since 0.8.0.
+	// have the user. ListDeliveries has the user's past deliveries. Each page searches for about 0.1
+	// s, and may be empty. Since 0.8.0.
 	SearchUser(ctx context.Context, in *SearchUserRequest, opts ...grpc.CallOption) (*SearchUserResponse, error)
 	// Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
 	// Returns NOT_FOUND if the destination does not exist.
@@ -268,19 +268,19 @@ type AdminServiceClient interface {
 	// and drops those that cannot be stored now.
 	RecordAttempts(ctx context.Context, in *RecordAttemptsRequest, opts ...grpc.CallOption) (*RecordAttemptsResponse, error)
 	// Adds what a loader has loaded and dropped to a tenant's counts, and waits until that is stored.
-	// Does nothing below feature level 8, or for a tenant without settings. Since 0.8.0.
+	// Does nothing for a tenant without settings. Since 0.8.0.
 	RecordSync(ctx context.Context, in *RecordSyncRequest, opts ...grpc.CallOption) (*RecordSyncResponse, error)
 	// Returns the last sync of each of a tenant's warehouses. Returns UNAVAILABLE while a shard has
-	// no leader. The list is empty below feature level 8. Since 0.8.0.
+	// no leader. Since 0.8.0.
 	ListLastSyncs(ctx context.Context, in *ListLastSyncsRequest, opts ...grpc.CallOption) (*ListLastSyncsResponse, error)
-	// Stores where a loader writes a tenant's rows, and which erasures it has applied there. Does
-	// nothing below feature level 8. Since 0.8.0.
+	// Stores where a loader writes a tenant's rows, and which erasures it has applied there. Since
+	// 0.8.0.
 	RecordTables(ctx context.Context, in *RecordTablesRequest, opts ...grpc.CallOption) (*RecordTablesResponse, error)
 	// Lists the tables that may have rows of a tenant, also after it has disconnected them or was
 	// erased. Since 0.8.0.
 	ListWarehouseTables(ctx context.Context, in *ListWarehouseTablesRequest, opts ...grpc.CallOption) (*ListWarehouseTablesResponse, error)
 	// Stops naming the tables that a tenant is no longer connected to. Deletes no rows, and cancels a
-	// pending deletion of hosted tables. Needs feature level 8. Since 0.8.0.
+	// pending deletion of hosted tables. Since 0.8.0.
 	ForgetTables(ctx context.Context, in *ForgetTablesRequest, opts ...grpc.CallOption) (*ForgetTablesResponse, error)
 	// Atomically compares and replaces the state of a set of credentials, and returns the stored
 	// state. Dispatchers use it to share refresh tokens. The state is deleted with the destination or
@@ -313,7 +313,7 @@ type AdminServiceClient interface {
 	GetHistory(ctx context.Context, in *GetHistoryRequest, opts ...grpc.CallOption) (*GetHistoryResponse, error)
 	// Returns the events, deliveries and storage of one tenant or of each, over all destinations.
 	// Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
-	// link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+	// link that is limited to some destinations. Since 0.7.0.
 	GetUsage(ctx context.Context, in *GetUsageRequest, opts ...grpc.CallOption) (*GetUsageResponse, error)
 	// Sends delivered messages again, by appending copies to the bulk lane in their original order.
 	// Returns INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. Returns
@@ -1334,8 +1334,8 @@ type AdminServiceServer interface {
 	// Deletes an empty destination, including its policy, pauses and circuit breakers. Returns
 	// INVALID_ARGUMENT if it has messages, dead letters or tenant settings, or if a route leads to
 	// it. Returns NOT_FOUND if it does not exist, or ABORTED if `etag` is set and outdated. With
-	// auto-create, the next message creates the destination again. From feature level 5 on, its
-	// retained messages, attempts, dedup ids, counts and subscriptions are also deleted.
+	// auto-create, the next message creates the destination again. Its retained messages, attempts,
+	// dedup ids, counts and subscriptions are also deleted.
 	DeleteDestination(context.Context, *DeleteDestinationRequest) (*DeleteDestinationResponse, error)
 	// Returns one destination. Returns NOT_FOUND if it does not exist.
 	GetDestination(context.Context, *GetDestinationRequest) (*GetDestinationResponse, error)
@@ -1398,11 +1398,11 @@ type AdminServiceServer interface {
 	// Finds the copies of a message by its id, among queued messages, dead letters, retained messages
 	// and recent attempts. Each page searches for about 0.1 s, and may be empty. One page is usually
 	// enough, unless the node is busy or has not indexed its backlog yet. Returns NOT_FOUND if the
-	// destination does not exist. Returns UNAVAILABLE below feature level 5. Since 0.5.0.
+	// destination does not exist. Since 0.5.0.
 	SearchMessages(context.Context, *SearchMessagesRequest) (*SearchMessagesResponse, error)
 	// Lists a user's undelivered messages at all destinations of a tenant, or finds the tenants that
-	// have the user. ListDeliveries has the user's past deliveries. Each page searches for about
-	// 0.1 s, and may be empty. Returns UNAVAILABLE below feature level 8. Since 0.8.0.
+	// have the user. ListDeliveries has the user's past deliveries. Each page searches for about 0.1
+	// s, and may be empty. Since 0.8.0.
 	SearchUser(context.Context, *SearchUserRequest) (*SearchUserResponse, error)
 	// Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
 	// Returns NOT_FOUND if the destination does not exist.
@@ -1472,19 +1472,19 @@ type AdminServiceServer interface {
 	// and drops those that cannot be stored now.
 	RecordAttempts(context.Context, *RecordAttemptsRequest) (*RecordAttemptsResponse, error)
 	// Adds what a loader has loaded and dropped to a tenant's counts, and waits until that is stored.
-	// Does nothing below feature level 8, or for a tenant without settings. Since 0.8.0.
+	// Does nothing for a tenant without settings. Since 0.8.0.
 	RecordSync(context.Context, *RecordSyncRequest) (*RecordSyncResponse, error)
 	// Returns the last sync of each of a tenant's warehouses. Returns UNAVAILABLE while a shard has
-	// no leader. The list is empty below feature level 8. Since 0.8.0.
+	// no leader. Since 0.8.0.
 	ListLastSyncs(context.Context, *ListLastSyncsRequest) (*ListLastSyncsResponse, error)
-	// Stores where a loader writes a tenant's rows, and which erasures it has applied there. Does
-	// nothing below feature level 8. Since 0.8.0.
+	// Stores where a loader writes a tenant's rows, and which erasures it has applied there. Since
+	// 0.8.0.
 	RecordTables(context.Context, *RecordTablesRequest) (*RecordTablesResponse, error)
 	// Lists the tables that may have rows of a tenant, also after it has disconnected them or was
 	// erased. Since 0.8.0.
 	ListWarehouseTables(context.Context, *ListWarehouseTablesRequest) (*ListWarehouseTablesResponse, error)
 	// Stops naming the tables that a tenant is no longer connected to. Deletes no rows, and cancels a
-	// pending deletion of hosted tables. Needs feature level 8. Since 0.8.0.
+	// pending deletion of hosted tables. Since 0.8.0.
 	ForgetTables(context.Context, *ForgetTablesRequest) (*ForgetTablesResponse, error)
 	// Atomically compares and replaces the state of a set of credentials, and returns the stored
 	// state. Dispatchers use it to share refresh tokens. The state is deleted with the destination or
@@ -1517,7 +1517,7 @@ type AdminServiceServer interface {
 	GetHistory(context.Context, *GetHistoryRequest) (*GetHistoryResponse, error)
 	// Returns the events, deliveries and storage of one tenant or of each, over all destinations.
 	// Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
-	// link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+	// link that is limited to some destinations. Since 0.7.0.
 	GetUsage(context.Context, *GetUsageRequest) (*GetUsageResponse, error)
 	// Sends delivered messages again, by appending copies to the bulk lane in their original order.
 	// Returns INVALID_ARGUMENT unless the destination's policy has `keep_delivered`. Returns

@@ -100,7 +100,9 @@ type Topology struct {
 	ClusterId string `protobuf:"bytes,5,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
 	// Ids of the clusters from whose backups this one was restored, directly or not, the latest
 	// first. A client that knows one of them may continue with this cluster.
-	FormerIds     []string `protobuf:"bytes,6,rep,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
+	FormerIds []string `protobuf:"bytes,6,rep,name=former_ids,json=formerIds,proto3" json:"former_ids,omitempty"`
+	// The software's version at the node that responds. Since 0.9.0.
+	Version       string `protobuf:"bytes,7,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -175,6 +177,13 @@ func (x *Topology) GetFormerIds() []string {
 		return x.FormerIds
 	}
 	return nil
+}
+
+func (x *Topology) GetVersion() string {
+	if x != nil {
+		return x.Version
+	}
+	return ""
 }
 
 // Describes a node, or one of its processes.
@@ -587,17 +596,15 @@ type GetNodeStatusResponse struct {
 	DiskFreeBytesMin uint64 `protobuf:"varint,8,opt,name=disk_free_bytes_min,json=diskFreeBytesMin,proto3" json:"disk_free_bytes_min,omitempty"`
 	// Open Produce, Lease and Ack streams of clients.
 	Streams uint32 `protobuf:"varint,9,opt,name=streams,proto3" json:"streams,omitempty"`
-	// Maximum number of such streams that the node accepts (its setting `streams_max`). 0 if the node
-	// runs an older version.
+	// Maximum number of such streams that the node accepts (its setting `streams_max`).
 	StreamsMax uint32 `protobuf:"varint,10,opt,name=streams_max,json=streamsMax,proto3" json:"streams_max,omitempty"`
-	// The node's processes. The node's `streams` is the highest count among them. Empty if the node
-	// runs an older version.
+	// The node's processes. The node's `streams` is the highest count among them.
 	Processes []*ProcessReport `protobuf:"bytes,11,rep,name=processes,proto3" json:"processes,omitempty"`
 	// The id of the key with which it seals secrets; empty if it has none.
 	SealKeyId string `protobuf:"bytes,12,opt,name=seal_key_id,json=sealKeyId,proto3" json:"seal_key_id,omitempty"`
 	// Ids of the other nodes to which it has had no connection for some seconds.
 	NodesUnreachable []string `protobuf:"bytes,13,rep,name=nodes_unreachable,json=nodesUnreachable,proto3" json:"nodes_unreachable,omitempty"`
-	// Set if the request asks for it, unless the node runs an older version.
+	// Set if the request asks for it.
 	Checklist *NodeChecklist `protobuf:"bytes,14,opt,name=checklist,proto3" json:"checklist,omitempty"`
 	// Identifies the machine and the file system that have the node's data, so that a backup can tell
 	// whether it shares that disk. Since 0.9.0.
@@ -1443,7 +1450,7 @@ type ReplicaReport struct {
 	AppliedIndex uint64 `protobuf:"varint,2,opt,name=applied_index,json=appliedIndex,proto3" json:"applied_index,omitempty"`
 	// Number of entries that the leader had committed and this replica had not applied.
 	Lag uint64 `protobuf:"varint,3,opt,name=lag,proto3" json:"lag,omitempty"`
-	// As in GroupStatus. Empty if the node runs an older version.
+	// As in GroupStatus.
 	Role          string `protobuf:"bytes,4,opt,name=role,proto3" json:"role,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2197,7 +2204,7 @@ var File_spillway_v1_cluster_service_proto protoreflect.FileDescriptor
 
 const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
-	"!spillway/v1/cluster_service.proto\x12\vspillway.v1\"\xd8\x01\n" +
+	"!spillway/v1/cluster_service.proto\x12\vspillway.v1\"\xf2\x01\n" +
 	"\bTopology\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x1f\n" +
 	"\vshard_count\x18\x02 \x01(\rR\n" +
@@ -2207,7 +2214,8 @@ const file_spillway_v1_cluster_service_proto_rawDesc = "" +
 	"\n" +
 	"cluster_id\x18\x05 \x01(\tR\tclusterId\x12\x1d\n" +
 	"\n" +
-	"former_ids\x18\x06 \x03(\tR\tformerIds\"\xa0\x01\n" +
+	"former_ids\x18\x06 \x03(\tR\tformerIds\x12\x18\n" +
+	"\aversion\x18\a \x01(\tR\aversion\"\xa0\x01\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +

@@ -441,7 +441,7 @@ type GetHistoryRequest struct {
 	Tenant *string `protobuf:"bytes,2,opt,name=tenant,proto3,oneof" json:"tenant,omitempty"`
 	// Selects the last day instead of the last hour.
 	Day bool `protobuf:"varint,3,opt,name=day,proto3" json:"day,omitempty"`
-	// Leaves out the additional endpoints of `tenant`. Nodes before 0.8.0 ignore it.
+	// Leaves out the additional endpoints of `tenant`.
 	ExactTenant   bool `protobuf:"varint,4,opt,name=exact_tenant,json=exactTenant,proto3" json:"exact_tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -266,7 +266,7 @@ type ListDeliveriesRequest struct {
 	PageSize uint32 `protobuf:"varint,9,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The `next_page_token` of the previous response; empty for the first page.
 	PageToken string `protobuf:"bytes,10,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
-	// Leaves out the additional endpoints of `tenant`. Nodes before 0.8.0 ignore it.
+	// Leaves out the additional endpoints of `tenant`.
 	ExactTenant   bool `protobuf:"varint,11,opt,name=exact_tenant,json=exactTenant,proto3" json:"exact_tenant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

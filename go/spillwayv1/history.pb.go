@@ -376,9 +376,7 @@ type ListAttemptsRequest struct {
 	Destination string `protobuf:"bytes,1,opt,name=destination,proto3" json:"destination,omitempty"`
 	// The tenant's name.
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
-	// Lists the attempts of all tenants instead, which needs a scope for all of them. Returns
-	// UNAVAILABLE while another node is older than 0.5.0. An older node itself ignores this field;
-	// see the response.
+	// Lists the attempts of all tenants instead, which needs a scope for all of them.
 	AllTenants    bool `protobuf:"varint,3,opt,name=all_tenants,json=allTenants,proto3" json:"all_tenants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -521,8 +519,7 @@ type ReplayMessagesRequest struct {
 	RequestId string `protobuf:"bytes,8,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	// Replays to one of the tenant's additional endpoints, such as 2 for "acme#2". Only messages that
 	// match that endpoint's subscription filter are queued. Requires `tenant` and a colocated
-	// destination. Nodes before 0.6.0 ignore the field, so first check that a `validate_only`
-	// response echoes it.
+	// destination.
 	ToEndpoint uint32 `protobuf:"varint,9,opt,name=to_endpoint,json=toEndpoint,proto3" json:"to_endpoint,omitempty"`
 	// Only between nodes: asks for `full_tenants` in the response, instead of RESOURCE_EXHAUSTED.
 	NameFullTenants bool `protobuf:"varint,10,opt,name=name_full_tenants,json=nameFullTenants,proto3" json:"name_full_tenants,omitempty"`

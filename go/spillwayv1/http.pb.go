@@ -44,8 +44,7 @@ type Endpoint struct {
 	// The fields that a customer set: "url", "oauth2", "aws", "tls", "headers.NAME" and
 	// "values.NAME". A customer's URL must be public, and never receives the destination's
 	// credentials. If the customer did not set the URL, its other fields do not override the
-	// destination's. An entry remains until its field changes. For older clients, responses repeat
-	// the list in `secrets`, as "(set_by_customer)". Since 0.5.0.
+	// destination's. An entry remains until its field changes. Since 0.5.0.
 	SetByCustomer []string `protobuf:"bytes,7,rep,name=set_by_customer,json=setByCustomer,proto3" json:"set_by_customer,omitempty"`
 	// Expiry times of the tenant's rotated signing secrets. The key "destination" says until when
 	// requests are also signed with the destination's secrets. Since 0.5.0.
@@ -641,8 +640,7 @@ type Batch struct {
 	// An expression that translates each `item` of that list.
 	FailedItem string `protobuf:"bytes,9,opt,name=failed_item,json=failedItem,proto3" json:"failed_item,omitempty"`
 	// Set this if a receiver that responds with 400 or 422 still stores the messages that `failed`
-	// does not list. Otherwise those messages are sent again. Since 0.6.0; dispatchers of 0.5.0 act
-	// as if it were true.
+	// does not list. Otherwise those messages are sent again. Since 0.6.0.
 	StoresRest bool `protobuf:"varint,10,opt,name=stores_rest,json=storesRest,proto3" json:"stores_rest,omitempty"`
 	// In a cluster of more than 12 node processes, a batch without a `wait` fills for about a second.
 	// Since 0.8.0.

@@ -101,12 +101,11 @@ const (
 	// The consumer needs more time. The lease continues.
 	Outcome_OUTCOME_EXTEND Outcome = 7
 	// The consumer filtered the message out. The message is removed as with ACK, but counts as
-	// discarded, and says nothing about the destination's health. Since 0.5; below feature level 5 it
-	// is treated as ACK.
+	// discarded, and says nothing about the destination's health. Since 0.5.
 	Outcome_OUTCOME_SKIP Outcome = 8
 	// The message violates its tenant's tracking plan, so its queue waits. It is offered again when
 	// the plan or the endpoint changes, on RetryStuckQueues, and otherwise after 1 to 2 hours. No
-	// attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
+	// attempt is counted, and no circuit breaker trips. Since 0.7.0.
 	Outcome_OUTCOME_HOLD Outcome = 9
 )
 
@@ -310,7 +309,7 @@ type ProduceRecord struct {
 	// Delivers the message no earlier than at this time, at most 7 days ahead. A time in the past
 	// means now. Cannot be combined with `delay`.
 	DeliverAt *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=deliver_at,json=deliverAt,proto3" json:"deliver_at,omitempty"`
-	// The message's lane; default LIVE. Until all nodes run 0.4.0, every message is LIVE.
+	// The message's lane; default LIVE.
 	Lane Lane `protobuf:"varint,10,opt,name=lane,proto3,enum=spillway.v1.Lane" json:"lane,omitempty"`
 	// The record is an event that its origin may resend hours later, as a phone, a webhook's sender or
 	// an import does. If the destination has the default `dedup_window` of 10 minutes, the `dedup_id`
@@ -890,7 +889,7 @@ type Subscribe struct {
 	// Grants leases only in response to `demand` requests. The node announces destinations that have
 	// work in `ready`. One stream can then serve any number of destinations without holding idle
 	// leases. Requires `local_only`, and ignores `credit`. The node confirms immediately by setting
-	// `on_demand` in a response. Older nodes do not confirm, and grant no leases.
+	// `on_demand` in a response.
 	OnDemand bool `protobuf:"varint,11,opt,name=on_demand,json=onDemand,proto3" json:"on_demand,omitempty"`
 	// With `on_demand`: takes only destinations that have an HTTP target.
 	HttpOnly bool `protobuf:"varint,12,opt,name=http_only,json=httpOnly,proto3" json:"http_only,omitempty"`
@@ -908,8 +907,7 @@ type Subscribe struct {
 	// a subscription on to another node for the second time. Since 0.4.0.
 	Reopened bool `protobuf:"varint,16,opt,name=reopened,proto3" json:"reopened,omitempty"`
 	// With `http_only`: declares that the consumer includes `uid_tag` in the message ids that it
-	// sends. The node's shards do not start tagging messages while a consumer without this support is
-	// connected. Since 0.6.0.
+	// sends, as it must. Only nodes of 0.8.0 read it. Since 0.6.0.
 	UidTags bool `protobuf:"varint,17,opt,name=uid_tags,json=uidTags,proto3" json:"uid_tags,omitempty"`
 	// With `on_demand`: the availability zone in which the consumer runs; up to 255 bytes. Nodes
 	// prefer consumers in their own zone. Since 0.7.0.
@@ -1218,10 +1216,10 @@ type LeaseResponse struct {
 	// this many leases that you have not started.
 	Wanted uint32 `protobuf:"varint,6,opt,name=wanted,proto3" json:"wanted,omitempty"`
 	// With `hints`, set whenever the value changes. True means that this node has no ready messages,
-	// so the stream needs no credit. Nodes before 0.4.0 never set it.
+	// so the stream needs no credit.
 	Dry *bool `protobuf:"varint,7,opt,name=dry,proto3,oneof" json:"dry,omitempty"`
 	// On demand, set in the first response and when it changes: from now on, responses come at least
-	// this often. Nodes before 0.7.0 never set it.
+	// this often.
 	HeartbeatMs uint32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
 	// Set together with `on_demand` if requests of this stream may have an `ack`. Since 0.8.0.
 	TakesAcks bool `protobuf:"varint,9,opt,name=takes_acks,json=takesAcks,proto3" json:"takes_acks,omitempty"`
@@ -1429,7 +1427,7 @@ type LeasedRun struct {
 	// Set if messages before these became dead letters since the last delivery.
 	Gap *Gap `protobuf:"bytes,8,opt,name=gap,proto3" json:"gap,omitempty"`
 	// How long the lease lasts from its grant, in milliseconds. For clients whose clock differs from
-	// the leader's. 0 if the node runs an older version.
+	// the leader's.
 	LeaseMs uint32 `protobuf:"fixed32,9,opt,name=lease_ms,json=leaseMs,proto3" json:"lease_ms,omitempty"`
 	// The queue's lane. Unspecified for LIVE.
 	Lane Lane `protobuf:"varint,10,opt,name=lane,proto3,enum=spillway.v1.Lane" json:"lane,omitempty"`
@@ -1440,7 +1438,7 @@ type LeasedRun struct {
 	Followers uint32 `protobuf:"varint,12,opt,name=followers,proto3" json:"followers,omitempty"`
 	// With `Subscribe.endpoints`: the destination's `etag` as a number, as the granting node knew it.
 	// A later version has a higher number. Do not send the messages with the settings of an earlier
-	// version. 0 if the node runs a version before 0.7.0.
+	// version.
 	DestinationRevision uint64 `protobuf:"fixed64,13,opt,name=destination_revision,json=destinationRevision,proto3" json:"destination_revision,omitempty"`
 	// On demand: other messages are known to wait for the end of this lease, so its settlement should
 	// not be held back. Since 0.8.0.

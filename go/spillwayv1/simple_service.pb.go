@@ -36,7 +36,7 @@ type SendRequest struct {
 	PromptOnly bool `protobuf:"varint,3,opt,name=prompt_only,json=promptOnly,proto3" json:"prompt_only,omitempty"`
 	// If the call combines several requests: the number of records in each, in order. If the call
 	// times out while waiting for admission, earlier requests are stored completely and later
-	// requests not at all. Since 0.7.0; older nodes ignore it.
+	// requests not at all. Since 0.7.0.
 	RequestSizes  []uint32 `protobuf:"varint,4,rep,packed,name=request_sizes,json=requestSizes,proto3" json:"request_sizes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -250,8 +250,7 @@ type ReceiveRequest struct {
 	Worker string `protobuf:"bytes,5,opt,name=worker,proto3" json:"worker,omitempty"`
 	// Maximum number of messages from one queue; 1 to 1024, default 1. These messages form a run:
 	// they share a lease, and are adjacent and in order in the response. Process them in order, and
-	// stop at the first failure. The policy's `run_messages_max` also applies. Nodes before 0.5.0
-	// return one message per queue.
+	// stop at the first failure. The policy's `run_messages_max` also applies.
 	RunMessagesMax uint32 `protobuf:"varint,6,opt,name=run_messages_max,json=runMessagesMax,proto3" json:"run_messages_max,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache

@@ -43,7 +43,7 @@ type SimpleServiceClient interface {
 	// FAILED_PRECONDITION if a lease has ended, in which case the message will be delivered again.
 	Settle(ctx context.Context, in *SettleRequest, opts ...grpc.CallOption) (*SettleResponse, error)
 	// Does Settle and Receive in one call, which is the fastest loop. After an error, repeat the same
-	// request. Since 0.5.0: an older node responds with UNIMPLEMENTED, and has done nothing.
+	// request. Since 0.5.0.
 	SettleAndReceive(ctx context.Context, in *SettleAndReceiveRequest, opts ...grpc.CallOption) (*SettleAndReceiveResponse, error)
 }
 
@@ -113,7 +113,7 @@ type SimpleServiceServer interface {
 	// FAILED_PRECONDITION if a lease has ended, in which case the message will be delivered again.
 	Settle(context.Context, *SettleRequest) (*SettleResponse, error)
 	// Does Settle and Receive in one call, which is the fastest loop. After an error, repeat the same
-	// request. Since 0.5.0: an older node responds with UNIMPLEMENTED, and has done nothing.
+	// request. Since 0.5.0.
 	SettleAndReceive(context.Context, *SettleAndReceiveRequest) (*SettleAndReceiveResponse, error)
 	mustEmbedUnimplementedSimpleServiceServer()
 }

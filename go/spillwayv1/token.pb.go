@@ -689,7 +689,7 @@ type GetCallerResponse struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// What it may do. Empty if the cluster has no authentication; the caller may then do everything.
 	Scopes []*TokenScope `protobuf:"bytes,2,rep,name=scopes,proto3" json:"scopes,omitempty"`
-	// The token's rate limit in each process; 0: none. Nodes before 0.5.0 do not set it.
+	// The token's rate limit in each process; 0: none.
 	MessagesPerSecond *uint32 `protobuf:"varint,3,opt,name=messages_per_second,json=messagesPerSecond,proto3,oneof" json:"messages_per_second,omitempty"`
 	// When the token expires. If unset, never. Since 0.5.0.
 	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`

@@ -45,7 +45,7 @@ const (
 	RemainsReason_REMAINS_REASON_MOVED RemainsReason = 6
 	// The loader could not erase in some table or file, such as a customer's copy.
 	RemainsReason_REMAINS_REASON_NOT_ERASABLE RemainsReason = 7
-	// The loader does not report erasures, or the cluster is below feature level 8.
+	// The loader does not report erasures.
 	RemainsReason_REMAINS_REASON_NOT_REPORTED RemainsReason = 8
 	// The whole tenant is erased, and a loader has yet to delete the tables that the hub hosts.
 	RemainsReason_REMAINS_REASON_DELETING RemainsReason = 9

@@ -3,7 +3,6 @@ package provider
 import (
 	"context"
 	"errors"
-	"fmt"
 	"sync"
 	"time"
 
@@ -12,8 +11,6 @@ import (
 
 const (
 	pageSize = 1000
-	// Below this level, a node may ignore a field. Without by_subscription, a tool would get the messages of all tenants.
-	featureLevelMin = 5
 	// From this level on, nodes can create a tenant only if it does not exist.
 	createOnlyLevel = 9
 )
@@ -42,34 +39,16 @@ func (c *cluster) call(ctx context.Context, calls func(context.Context) error) e
 	return calls(ctx)
 }
 
-// change is call for those that store fields.
-func (c *cluster) change(ctx context.Context, calls func(context.Context) error) error {
-	return c.call(ctx, func(ctx context.Context) error {
-		if err := c.checkLevel(ctx); err != nil {
-			return err
+// hasLevel says whether the cluster has a feature level. It asks only once, as a level that is too low is a safe guess.
+func (c *cluster) hasLevel(ctx context.Context, level uint32) (bool, error) {
+	c.levelLock.Lock()
+	defer c.levelLock.Unlock()
+	if c.level == 0 {
+		status, err := c.nodes.GetClusterStatus(ctx, &pb.GetClusterStatusRequest{})
+		if err != nil {
+			return false, err
 		}
-		return calls(ctx)
-	})
-}
-
-// hasLevel says whether the cluster had a feature level when checkLevel asked.
-func (c *cluster) hasLevel(level uint32) bool {
-	c.levelLock.Lock()
-	defer c.levelLock.Unlock()
-	return c.level >= level
-}
-
-// checkLevel asks until the level has been high enough once.
-func (c *cluster) checkLevel(ctx context.Context) error {
-	c.levelLock.Lock()
-	defer c.levelLock.Unlock()
-	if c.level >= featureLevelMin {
-		return nil
+		c.level = status.GetFeatureLevel()
 	}
-	status, err := c.nodes.GetClusterStatus(ctx, &pb.GetClusterStatusRequest{})
-	if c.level = status.GetFeatureLevel(); err == nil && c.level < featureLevelMin {
-		return fmt.Errorf("the cluster is at feature level %d, and the provider needs %d; finish the upgrade to 0.5.0 or later",
-			c.level, featureLevelMin)
-	}
-	return err
+	return c.level >= level, nil
 }

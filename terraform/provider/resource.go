@@ -218,7 +218,7 @@ func (r *managed) Create(ctx context.Context, req resource.CreateRequest, resp *
 	config, shown := r.schema.expanded(r.valuesOf(req.Config.Raw)), objectOf(fromTerraform(req.Plan.Raw))
 	plan := whole(r.valuesOf(req.Plan.Raw))
 	var made *stored
-	err := r.cluster.change(ctx, func(ctx context.Context) error {
+	err := r.cluster.call(ctx, func(ctx context.Context) error {
 		message, err := r.schema.request(r.api.message(), config, nil, plan)
 		if err == nil {
 			made, err = r.api.create(ctx, r.cluster, r.schema.withRemovals(config, nil, plan), message)
@@ -237,7 +237,7 @@ func (r *managed) Update(ctx context.Context, req resource.UpdateRequest, resp *
 	config, shown := r.schema.expanded(r.valuesOf(req.Config.Raw)), objectOf(fromTerraform(req.Plan.Raw))
 	prior, plan := whole(r.valuesOf(req.State.Raw)), whole(r.valuesOf(req.Plan.Raw))
 	var made *stored
-	err := r.cluster.change(ctx, func(ctx context.Context) (err error) {
+	err := r.cluster.call(ctx, func(ctx context.Context) (err error) {
 		for {
 			if made, err = r.replace(ctx, config, prior, plan); status.Code(err) != codes.Aborted {
 				return err

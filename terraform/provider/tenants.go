@@ -53,7 +53,9 @@ func (t tenants) create(ctx context.Context, c *cluster, values object, message 
 	tenant := message.(*pb.Tenant)
 	switch found, err := t.get(ctx, c, values); {
 	case status.Code(err) == codes.NotFound:
-		tenant.MustNotExist = c.hasLevel(createOnlyLevel)
+		if tenant.MustNotExist, err = c.hasLevel(ctx, createOnlyLevel); err != nil {
+			return nil, err
+		}
 	case err != nil:
 		return nil, err
 	case isLeftover(found.message):

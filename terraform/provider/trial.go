@@ -151,7 +151,7 @@ func (r *managed) ask(ctx context.Context, diags *diag.Diagnostics, calls func(c
 	}
 	ctx, cancel := context.WithTimeout(ctx, trialTimeMax)
 	defer cancel()
-	err := r.cluster.change(ctx, calls)
+	err := r.cluster.call(ctx, calls)
 	if err == nil {
 		return
 	}

@@ -26,7 +26,7 @@ from tests.web.server import SECONDS_MAX
 
 # By shard; node n leads shard n.
 KEYS = {shard_of(queue_key("d", "", key), 2): key for key in "abcdefgh"}
-RATES = {"Bearer free": 0, "Bearer at-an-old-node": None}
+RATES = {"Bearer free": 0}
 RATES |= {"Bearer limited-1": 10, "Bearer limited-2": 10}
 # What nodes call the limited tokens. Each name is hashed to the shard in its token.
 NAMES = {f"Bearer limited-{shard_of(name.encode(), 2)}": name for name in "abcdefgh"}
@@ -143,9 +143,7 @@ async def test_a_token_with_a_rate_goes_to_the_process_that_its_name_selects(mon
         assert [await send(1), await send(2)] == [1, 2], "other tokens still go to the leaders"
 
 
-@pytest.mark.parametrize(
-    "why", ["at-an-old-node", "another cluster", "no authentication", "unreachable"]
-)
+@pytest.mark.parametrize("why", ["another cluster", "no authentication", "unreachable"])
 async def test_calls_stay_at_the_node_in_use(monkeypatch, why):
     async with cluster(monkeypatch) as (send, first, second):
         second.cluster_id, second.asks_for_tokens = (
@@ -155,7 +153,7 @@ async def test_calls_stay_at_the_node_in_use(monkeypatch, why):
         if why == "unreachable":
             await second.server.stop(None)
         while first.looks < 6:
-            assert await send(2, token=why if f"Bearer {why}" in RATES else "free") == 1
+            assert await send(2) == 1
 
 
 async def test_a_leader_that_hangs_fails_its_calls_and_is_left_until_it_answers(monkeypatch):

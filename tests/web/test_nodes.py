@@ -11,6 +11,7 @@ import grpc
 import pytest
 from aiohttp.test_utils import make_mocked_request
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from spillway.client.net import versions
 from spillway.client.net.connection import Channels
 from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE
 from spillway.v1.simple_service_pb2 import SendRequest, SendResponse
@@ -37,6 +38,10 @@ class Node(grpc.GenericRpcHandler):
         async def answer(request, context):
             if details.method.endswith("/GetCaller"):
                 await context.abort(grpc.StatusCode.UNIMPLEMENTED, "")
+            if details.method == versions.PROBE:
+                is_old = self.fault == "is too old"
+                code = grpc.StatusCode.UNIMPLEMENTED if is_old else grpc.StatusCode.INVALID_ARGUMENT
+                await context.abort(code, "")
             probe = details.method.endswith("/Check")
             if not probe and not self.faulty:
                 self.faulty.append(self)
@@ -193,3 +198,11 @@ async def test_a_selector_is_not_passed_to_nodes_that_would_ignore_it(name, body
     request = make_mocked_request("POST", "/", match_info={"method": name})
     with pytest.raises(Refusal, match="upgrade every node"):
         await Administration(SimpleNamespace(call=call)).call(request, body, nullcontext())
+
+
+async def test_a_node_that_is_too_old_gets_no_calls(monkeypatch):
+    monkeypatch.setattr(nodes, "NO_NODE_WAIT_SECONDS", 0.01)
+    async with two_nodes("is too old") as (made, _):
+        await until(lambda: "too old" in made.trouble, "the nodes are found to be too old")
+        with pytest.raises(Refusal, match=r"upgrade every node to 0\.8\.0"):
+            await made.call("AdminService/DeleteTenants", b"", "")

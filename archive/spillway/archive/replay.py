@@ -80,7 +80,6 @@ POLL_SECONDS = 0.2
 CATCH_UP_SECONDS = 0.5, 5.0  # between attempts to catch up: after progress, and at most
 STOP_SECONDS = 3.0  # for the batch on its way, after a signal
 LISTED_MESSAGES_MAX = 10_000  # ListQueues reads no more of a key in an unordered destination
-WATERMARKS_LEVEL = 7  # the feature level from which all nodes know GetWatermark
 REPLAYED = {"spillway-replay": "true"}  # as nodes mark the copies of retained messages
 _RETRY_SECONDS = 1
 _TOP_TENANTS = 1000  # how many of the largest backlogs are searched for stopped tenants
@@ -597,8 +596,7 @@ class Replay:
 
     async def _repeat_erasures(self, entries: list[erasures.Entry], sent: Batch) -> None:
         """Repeats the erasures that began while a batch was on its way, because it may have arrived
-        after them. Nodes drop such events by the producer's name, but only from 0.6.0 on, and for
-        an hour."""
+        after them. Nodes drop such events by the producer's name, but only for an hour."""
         erased = Erased(entries)
         # The list may repeat an old erasure of a whole tenant, so its time is compared, too.
         erased_tenants = Erased(entry for entry in entries if not entry.digest)
@@ -684,11 +682,10 @@ class Replay:
 
         # A watermark is a time before which a tenant has no queued message. It covers all keys and
         # times, so it is used only where the list may be wrong.
-        if uncertain and await self._client.cluster.feature_level() >= WATERMARKS_LEVEL:
-            for tenants in chunks(sorted(uncertain)):
-                found = await self._admin.watermarks(self._source, tenants)
-                for name in tenants:
-                    oldest[name] = ms_of(found[name].watermark_time) if name in found else 0
+        for tenants in chunks(sorted(uncertain)):
+            found = await self._admin.watermarks(self._source, tenants)
+            for name in tenants:
+                oldest[name] = ms_of(found[name].watermark_time) if name in found else 0
         return {tenant: ms for tenant, ms in oldest.items() if ms < mark.until_ms}
 
     async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:

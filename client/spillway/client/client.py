@@ -136,7 +136,7 @@ class Client:
 
     async def wait_ready(self, timeout: float | None = None) -> Topology:
         """Waits until every shard has a leader. Raises Unavailable after `timeout` seconds,
-        PermissionDenied if a node rejects this client."""
+        PermissionDenied if a node rejects this client, and NodeTooOld."""
         watch = self._open()[0].watch
         try:
             async with asyncio.timeout(timeout):

@@ -31,6 +31,7 @@
     ├── StaleLease               the lease expired or was taken away: the message is, or will be,
     │                            someone else's
     └── InternalError            a bug, in the broker or here
+        └── NodeTooOld           the operator's: the nodes must be upgraded first
 
 `from_rpc_error` translates gRPC's own exceptions, so none of them leaves this package.
 """
@@ -243,6 +244,10 @@ class StaleLease(SpillwayError):
 
 class InternalError(SpillwayError):
     """A bug, in the broker or in this package."""
+
+
+class NodeTooOld(InternalError):
+    """A node is too old for this client, or no node knows a call. Nothing was done."""
 
 
 def said(error: grpc.Call | grpc.aio.AioRpcError) -> str:

@@ -82,7 +82,7 @@ class Lease:
         self.bytes = bytes  # credit in use, by the messages that have not given theirs back
         # When it ends without an extension, by the clock of the shard's leader.
         self.expire_unix_ms = expire_unix_ms
-        # How long it lasts without an extension; 0 from older nodes, which do not say.
+        # How long it lasts without an extension; 0 if it had ended before the node sent it.
         self.lease_ms = lease_ms
         self.settled = 0  # how many messages have a settlement, sent or not
         self.credited = 0  # how many messages gave their credit back

@@ -321,7 +321,7 @@ class LeasedRun(Lease):
 
     def hold(self, reason: str = "") -> Settlement:
         """Makes the queue wait, because its first unsettled message violates the tracking plan.
-        Does not count as an attempt, and trips no circuit breaker. Needs feature level 7."""
+        Does not count as an attempt, and trips no circuit breaker."""
         return self._end(HOLD, None, reason, 0)
 
     def release(self) -> Settlement:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from spillway.client.endpoints import Endpoint
 
-# Pickles and programs of 0.4 name it here.
+# The examples import it from here.
 from spillway.client.endpoints import HttpTarget as HttpTarget
 from spillway.client.policy import DeliveryPolicy, NeedChoice, TenantPolicy
 
@@ -381,7 +381,7 @@ class DeliveryCount:
     failed: int  # Number of failed attempts. One message can fail several times.
     dead_lettered: int
     discarded: int  # Number of messages that the tenant's filter or the policy dropped.
-    # Events that were neither delivered nor dead-lettered, by reason. Requires feature level 7.
+    # Events that were neither delivered nor dead-lettered, by reason.
     dropped: tuple[DroppedCount, ...] = ()
 
 
@@ -483,7 +483,7 @@ class RemainsReason(enum.Enum):
     DISCONNECTED = 5
     MOVED = 6  # The tenant has connected other tables.
     NOT_ERASABLE = 7  # The loader could not erase in some table or file.
-    NOT_REPORTED = 8  # The loader or the cluster is too old to confirm erasures.
+    NOT_REPORTED = 8  # The loader that wrote the tables has confirmed no erasures.
     DELETING = 9  # A loader has yet to delete the hosted tables of an erased tenant.
     LEFT = 10  # An erased tenant keeps its own tables.
     LEFT_WITH_ERASED_USERS = 11  # Those tables may also have rows of users who were erased.
@@ -559,7 +559,7 @@ class ListedErasure:
     request_time: datetime
     # See `Erasure.erase_time`. The erasure is listed again once this time is known.
     erase_time: datetime | None
-    # Higher for a later request about the same tenant. Nodes before 0.8.0 return 0.
+    # Higher for a later request about the same tenant.
     number: int = field(default=0, compare=False)
 
 
@@ -1433,7 +1433,7 @@ class NodeReport:
     disk_free_bytes: int = 0  # Free space on the data disk, or 0 if the node did not respond.
     streams: int = 0  # Number of open client streams.
     streams_max: int = 0  # The limit on client streams, or 0 if the node did not respond.
-    # Empty if the node did not respond, or runs a version before 0.4.0.
+    # Empty if the node did not respond.
     processes: tuple[ProcessReport, ...] = ()
     # The id of the key that encrypts secrets. Empty if the node has none or did not respond.
     seal_key_id: str = ""
@@ -1449,7 +1449,7 @@ class ReplicaReport:
     node: str
     applied_index: int
     lag: int  # How many entries the leader has committed that this replica has not applied.
-    role: str = ""  # "leader", "follower", "candidate" or "recovering". Older nodes leave it empty.
+    role: str = ""  # "leader", "follower", "candidate" or "recovering".
 
 
 @dataclass(frozen=True, slots=True)

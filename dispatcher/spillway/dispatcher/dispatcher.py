@@ -2,8 +2,8 @@
 
 `Dispatcher.run` subscribes to leases of all destinations with an HTTP target, which `Pipeline` then
 delivers. Beside that, it reports attempts, exchanges OAuth codes, and once a second logs changes
-and checks whether the fallback consumers are needed, which get leases while some nodes are too old
-or unreachable. After `stop`, requests in flight get a grace period, and all other leases are given
+and checks whether the fallback consumers are needed, which get leases while some nodes are
+unreachable. After `stop`, requests in flight get a grace period, and all other leases are given
 back.
 """
 

@@ -181,8 +181,7 @@ class Run(Protocol):
 
     @property
     def destination_revision(self) -> int:
-        """The destination's etag as a number when the lease was granted; 0 if its node is too old
-        to tell."""
+        """The destination's etag as a number when the lease was granted."""
 
     @property
     def probe(self) -> bool:
@@ -297,8 +296,7 @@ class Broker(Protocol):
 
     async def target(self, destination: str, revision_min: int = 0) -> tuple[str, Target | None]:
         """Returns a destination's etag, and how it is delivered now; None: not by HTTP. Looks for a
-        node that knows `revision_min`, but a node of an older version responds with whatever it
-        has. Raises SpillwayError."""
+        node that knows `revision_min`. Raises SpillwayError."""
 
     async def destinations(self) -> dict[str, str]:
         """Returns the etags of all destinations with an HTTP target, by name. Raises

@@ -1158,7 +1158,7 @@ class HttpTarget(_message.Message):
     """
     content_type: _builtins.str
     """Content-Type for messages that do not set that header. If empty, the type is detected from the
-    payload. Returns UNAVAILABLE while any node is too old to support this field.
+    payload.
     """
     method: _builtins.str
     """"PUT" or "PATCH"; if empty, POST. This field and the following ones exist since 0.4.0."""
@@ -1168,19 +1168,16 @@ class HttpTarget(_message.Message):
     """
     concurrency_auto: _builtins.bool
     """The number of requests at a time adapts to the receiver's latency and failures, up to 8192.
-    `concurrency_max` must then be 0 or 16, and is returned as 16: dispatchers before 0.5.0 use it.
-    Returns UNAVAILABLE while a node of the cluster is older than 0.5.0.
+    `concurrency_max` must then be 0 or 16, and is returned as 16.
     """
     compression: _builtins.str
     """"gzip" compresses request bodies, unless the message or `headers` has a Content-Encoding.
-    Signatures and `batch.bytes_max` apply to the uncompressed body. Returns UNAVAILABLE while a
-    node of the cluster is older than 0.5.0. Dispatchers before 0.5.0 ignore it.
+    Signatures and `batch.bytes_max` apply to the uncompressed body.
     """
     warehouse: _builtins.str
     """Makes the destination a warehouse: "postgres", "parquet" or "iceberg". `spillway load` then
     loads each tenant's archived events into tables at the tenant's URL, and dispatchers ignore the
-    destination. Requires `url_per_tenant`, and cannot be changed later. Returns UNAVAILABLE while
-    a node of the cluster is older than 0.7.0.
+    destination. Requires `url_per_tenant`, and cannot be changed later.
     """
     hash_key: _builtins.str
     """The secret for those hashes, 16 to 256 bytes. Nodes generate one when it is first needed, and
@@ -1198,19 +1195,18 @@ class HttpTarget(_message.Message):
     warehouse_tables_max: _builtins.int
     """For a warehouse: how many tables of events each tenant may have, up to 4,000. 0 means 1,000.
     The names in a tenant's tracking plan always get a table, and places are kept for them. Since
-    0.8.0. Older loaders load nothing for a warehouse that sets it.
+    0.8.0.
     """
     relay: _builtins.bool
     """Says that `url` is the operator's own program, which passes events on. No response, or a status
     of 500 or more for a whole request, is then an outage of the destination. It counts no attempt,
     and never parks or disables a tenant. Requests do not use the dispatcher's egress proxy. Cannot
     be combined with `url_per_tenant`, and does not apply to a tenant with its own URL. Since
-    0.8.0. Older dispatchers send nothing for such a target.
+    0.8.0.
     """
     svix_headers: _builtins.bool
     """Also sends the three headers of Standard Webhooks under Svix's names: `svix-id`,
-    `svix-timestamp` and `svix-signature`. Since 0.8.0. Older dispatchers send nothing for such a
-    target.
+    `svix-timestamp` and `svix-signature`. Since 0.8.0.
     """
     credentials_generation: _builtins.int
     """Output only: changes when the destination gets another origin and leaves the credentials behind.
@@ -1240,7 +1236,7 @@ class HttpTarget(_message.Message):
     def statuses(self) -> _containers.ScalarMap[_builtins.str, Global___StatusOutcome.ValueType]:
         """Overrides how HTTP status codes are handled; see docs/deliver/retries.md. A key is a status
         from 300 to 999, such as "404", or a class such as "5xx". An exact status takes precedence over
-        its class. Returns UNAVAILABLE while any node is too old to support this field.
+        its class.
         """
 
     @_builtins.property
@@ -1256,11 +1252,9 @@ class HttpTarget(_message.Message):
         """Up to 16 named references to secrets that only dispatchers can read: "file:PATH" under their
         `--secrets-dir`, or "env:SPILLWAY_SECRET_...". Write `${name}` to use a secret in the path or
         query of `url`, or in `headers`, `values`, `signing_secrets`, `oauth2` or `tls`. Each secret is
-        also available as an entry of `values`. If the target uses a feature that older dispatchers
-        lack, such as sealed secrets or a `mapping`, nodes add a marker entry like "(needs 0.5.0)",
-        which stops those dispatchers from sending. The marker lists the new fields. An update that has
-        the marker but lacks one of these fields is rejected, because an older client may have dropped
-        the field.
+        also available as an entry of `values`. For the programs of the previous release, nodes may add
+        marker entries like "(needs 0.9.0)", which need no action. An update that has this marker but
+        lacks a field that it lists is rejected, because an older client may have dropped the field.
         """
 
     @_builtins.property
@@ -1271,22 +1265,19 @@ class HttpTarget(_message.Message):
     def withhold_from_tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Settings that are not inherited when a tenant uses its own URL or token URL. "credentials"
         withholds the destination's `headers`, `values`, `oauth2`, `aws`, `tls` and `secrets`.
-        "private_addresses" withholds `allow_private_addresses`. Returns UNAVAILABLE while any node is
-        older than 0.5.0. Dispatchers before 0.5.0 ignore this field.
+        "private_addresses" withholds `allow_private_addresses`.
         """
 
     @_builtins.property
     def signing_secret_ends(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Expiry times of rotated signing secrets, in RFC 3339, keyed by a digest of the secret.
         RotateSigningSecret sets them, and updates that omit this field preserve them. The first secret
-        never expires. Dispatchers before 0.5.0 keep signing with all secrets.
+        never expires.
         """
 
     @_builtins.property
     def mapping(self) -> _http_pb2.HttpMapping:
-        """Transforms requests and interprets responses, if set. Returns UNAVAILABLE while any node is
-        older than 0.5.0. Dispatchers before 0.5.0 send nothing to such a target.
-        """
+        """Transforms requests and interprets responses, if set."""
 
     @_builtins.property
     def values(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -1300,15 +1291,13 @@ class HttpTarget(_message.Message):
 
     @_builtins.property
     def signature(self) -> _http_pb2.Signature:
-        """Adds a signature in a format of your own, if set. Returns UNAVAILABLE while a node of the
-        cluster is older than 0.6.0. Dispatchers before 0.6.0 send nothing for such a target.
-        """
+        """Adds a signature in a format of your own, if set."""
 
     @_builtins.property
     def drop_fields(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 100 paths of fields, such as "context.traits.email", that are removed from each event
         before it is mapped, sent or loaded. They apply to all tenants, whatever their URLs. This field
-        and the following ones exist since 0.7.0. Older dispatchers send nothing for such a target.
+        and the following ones exist since 0.7.0.
         """
 
     @_builtins.property
@@ -1644,11 +1633,11 @@ class GetDestinationRequest(_message.Message):
     revision_min: _builtins.int
     """The oldest acceptable version of the destination: its `etag` as a number, such as a lease's
     `destination_revision`. A node that has not seen that version yet returns UNAVAILABLE, so that
-    the caller tries another node. Since 0.7.0; older nodes ignore it.
+    the caller tries another node. Since 0.7.0.
     """
     @_builtins.property
     def other_names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Up to 100 more destinations to return. Since 0.4.0; older nodes ignore them."""
+        """Up to 100 more destinations to return. Since 0.4.0."""
 
     def __init__(
         self,
@@ -1873,8 +1862,7 @@ class GetDestinationStatsRequest(_message.Message):
     """The destination's name."""
     quick: _builtins.bool
     """Returns without waiting to find the oldest message, which can take seconds if there are very
-    many queues. The search continues in the background for later calls. Nodes before 0.5.0 always
-    wait.
+    many queues. The search continues in the background for later calls.
     """
     def __init__(
         self,
@@ -2643,9 +2631,7 @@ class PurgeDeadLettersRequest(_message.Message):
     """
     @_builtins.property
     def only(self) -> Global___DeadLetterId:
-        """If set, deletes only this dead letter. Nodes before 0.4.0 ignore the field, and delete all dead
-        letters.
-        """
+        """If set, deletes only this dead letter."""
 
     def __init__(
         self,
@@ -2751,9 +2737,7 @@ class RedriveDeadLettersRequest(_message.Message):
     """
     @_builtins.property
     def only(self) -> Global___DeadLetterId:
-        """If set, redrives only this dead letter. Nodes before 0.4.0 ignore the field, and redrive all
-        dead letters.
-        """
+        """If set, redrives only this dead letter."""
 
     def __init__(
         self,
@@ -4893,7 +4877,7 @@ class Tenant(_message.Message):
     """
     etag: _builtins.str
     """Identifies this version of the settings. PatchTenants checks it if it is set; UpdateTenants
-    ignores it. Empty below feature level 5.
+    ignores it.
     """
     disabled_reason: _builtins.str
     """Output only: a human-readable reason, set together with `disabled_time`."""
@@ -4927,7 +4911,7 @@ class Tenant(_message.Message):
     def events(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Delivers only events with one of these names, and deletes the others; up to 200. They must pass
         `filter`, too. If empty, all names are allowed. Since 0.6.0. In a new entry, `*` matches any
-        text, which needs feature level 7; see `event_patterns`.
+        text; see `event_patterns`.
         """
 
     @_builtins.property
@@ -5622,13 +5606,10 @@ class DeleteTenantsRequest(_message.Message):
     INVALID_ARGUMENT if a tenant has such rules. Since 0.7.0.
     """
     validate_only: _builtins.bool
-    """Dry run: returns the response without changing anything. Needs feature level 8. A node of an
-    earlier version ignores this field and deletes the settings, so check the level first, with
-    GetNodeStatus. Since 0.8.0.
-    """
+    """Dry run: returns the response without changing anything. Since 0.8.0."""
     purge: _builtins.bool
     """First deletes the tenants' waiting messages permanently, as PurgeMessages does. Dead letters
-    stay. Needs feature level 8, as `validate_only` does. Since 0.8.0.
+    stay. Since 0.8.0.
     """
     @_builtins.property
     def tenants(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -5903,9 +5884,7 @@ class RouteTarget(_message.Message):
     target.
     """
     by_subscription: _builtins.bool
-    """Only tenants that subscribe to this target get copies; see Tenant. Nodes before 0.5.0 ignore
-    this field, and do not return it.
-    """
+    """Only tenants that subscribe to this target get copies; see Tenant."""
     def __init__(
         self,
         *,

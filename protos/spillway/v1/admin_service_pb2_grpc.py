@@ -536,8 +536,8 @@ class AdminServiceServicer:
         """Deletes an empty destination, including its policy, pauses and circuit breakers. Returns
         INVALID_ARGUMENT if it has messages, dead letters or tenant settings, or if a route leads to
         it. Returns NOT_FOUND if it does not exist, or ABORTED if `etag` is set and outdated. With
-        auto-create, the next message creates the destination again. From feature level 5 on, its
-        retained messages, attempts, dedup ids, counts and subscriptions are also deleted.
+        auto-create, the next message creates the destination again. Its retained messages, attempts,
+        dedup ids, counts and subscriptions are also deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -700,7 +700,7 @@ class AdminServiceServicer:
         """Finds the copies of a message by its id, among queued messages, dead letters, retained messages
         and recent attempts. Each page searches for about 0.1 s, and may be empty. One page is usually
         enough, unless the node is busy or has not indexed its backlog yet. Returns NOT_FOUND if the
-        destination does not exist. Returns UNAVAILABLE below feature level 5. Since 0.5.0.
+        destination does not exist. Since 0.5.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -708,8 +708,8 @@ class AdminServiceServicer:
 
     def SearchUser(self, request, context):
         """Lists a user's undelivered messages at all destinations of a tenant, or finds the tenants that
-        have the user. ListDeliveries has the user's past deliveries. Each page searches for about
-        0.1 s, and may be empty. Returns UNAVAILABLE below feature level 8. Since 0.8.0.
+        have the user. ListDeliveries has the user's past deliveries. Each page searches for about 0.1
+        s, and may be empty. Since 0.8.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -889,7 +889,7 @@ class AdminServiceServicer:
 
     def RecordSync(self, request, context):
         """Adds what a loader has loaded and dropped to a tenant's counts, and waits until that is stored.
-        Does nothing below feature level 8, or for a tenant without settings. Since 0.8.0.
+        Does nothing for a tenant without settings. Since 0.8.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -897,15 +897,15 @@ class AdminServiceServicer:
 
     def ListLastSyncs(self, request, context):
         """Returns the last sync of each of a tenant's warehouses. Returns UNAVAILABLE while a shard has
-        no leader. The list is empty below feature level 8. Since 0.8.0.
+        no leader. Since 0.8.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RecordTables(self, request, context):
-        """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Does
-        nothing below feature level 8. Since 0.8.0.
+        """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Since
+        0.8.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -921,7 +921,7 @@ class AdminServiceServicer:
 
     def ForgetTables(self, request, context):
         """Stops naming the tables that a tenant is no longer connected to. Deletes no rows, and cancels a
-        pending deletion of hosted tables. Needs feature level 8. Since 0.8.0.
+        pending deletion of hosted tables. Since 0.8.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1004,7 +1004,7 @@ class AdminServiceServicer:
     def GetUsage(self, request, context):
         """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
         Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
-        link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+        link that is limited to some destinations. Since 0.7.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -69,8 +69,8 @@ class AdminServiceStub:
     """Deletes an empty destination, including its policy, pauses and circuit breakers. Returns
     INVALID_ARGUMENT if it has messages, dead letters or tenant settings, or if a route leads to
     it. Returns NOT_FOUND if it does not exist, or ABORTED if `etag` is set and outdated. With
-    auto-create, the next message creates the destination again. From feature level 5 on, its
-    retained messages, attempts, dedup ids, counts and subscriptions are also deleted.
+    auto-create, the next message creates the destination again. Its retained messages, attempts,
+    dedup ids, counts and subscriptions are also deleted.
     """
     GetDestination: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationRequest, _admin_service_pb2.GetDestinationResponse]
     """Returns one destination. Returns NOT_FOUND if it does not exist."""
@@ -146,12 +146,12 @@ class AdminServiceStub:
     """Finds the copies of a message by its id, among queued messages, dead letters, retained messages
     and recent attempts. Each page searches for about 0.1 s, and may be empty. One page is usually
     enough, unless the node is busy or has not indexed its backlog yet. Returns NOT_FOUND if the
-    destination does not exist. Returns UNAVAILABLE below feature level 5. Since 0.5.0.
+    destination does not exist. Since 0.5.0.
     """
     SearchUser: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.SearchUserRequest, _admin_service_pb2.SearchUserResponse]
     """Lists a user's undelivered messages at all destinations of a tenant, or finds the tenants that
-    have the user. ListDeliveries has the user's past deliveries. Each page searches for about
-    0.1 s, and may be empty. Returns UNAVAILABLE below feature level 8. Since 0.8.0.
+    have the user. ListDeliveries has the user's past deliveries. Each page searches for about 0.1
+    s, and may be empty. Since 0.8.0.
     """
     PurgeMessages: _grpc.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]
     """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
@@ -237,15 +237,15 @@ class AdminServiceStub:
     """
     RecordSync: _grpc.UnaryUnaryMultiCallable[_syncs_pb2.RecordSyncRequest, _syncs_pb2.RecordSyncResponse]
     """Adds what a loader has loaded and dropped to a tenant's counts, and waits until that is stored.
-    Does nothing below feature level 8, or for a tenant without settings. Since 0.8.0.
+    Does nothing for a tenant without settings. Since 0.8.0.
     """
     ListLastSyncs: _grpc.UnaryUnaryMultiCallable[_syncs_pb2.ListLastSyncsRequest, _syncs_pb2.ListLastSyncsResponse]
     """Returns the last sync of each of a tenant's warehouses. Returns UNAVAILABLE while a shard has
-    no leader. The list is empty below feature level 8. Since 0.8.0.
+    no leader. Since 0.8.0.
     """
     RecordTables: _grpc.UnaryUnaryMultiCallable[_warehouse_tables_pb2.RecordTablesRequest, _warehouse_tables_pb2.RecordTablesResponse]
-    """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Does
-    nothing below feature level 8. Since 0.8.0.
+    """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Since
+    0.8.0.
     """
     ListWarehouseTables: _grpc.UnaryUnaryMultiCallable[_warehouse_tables_pb2.ListWarehouseTablesRequest, _warehouse_tables_pb2.ListWarehouseTablesResponse]
     """Lists the tables that may have rows of a tenant, also after it has disconnected them or was
@@ -253,7 +253,7 @@ class AdminServiceStub:
     """
     ForgetTables: _grpc.UnaryUnaryMultiCallable[_warehouse_tables_pb2.ForgetTablesRequest, _warehouse_tables_pb2.ForgetTablesResponse]
     """Stops naming the tables that a tenant is no longer connected to. Deletes no rows, and cancels a
-    pending deletion of hosted tables. Needs feature level 8. Since 0.8.0.
+    pending deletion of hosted tables. Since 0.8.0.
     """
     SwapLoginState: _grpc.UnaryUnaryMultiCallable[_logins_pb2.SwapLoginStateRequest, _logins_pb2.SwapLoginStateResponse]
     """Atomically compares and replaces the state of a set of credentials, and returns the stored
@@ -294,7 +294,7 @@ class AdminServiceStub:
     GetUsage: _grpc.UnaryUnaryMultiCallable[_usage_pb2.GetUsageRequest, _usage_pb2.GetUsageResponse]
     """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
     Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
-    link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+    link that is limited to some destinations. Since 0.7.0.
     """
     ReplayMessages: _grpc.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]
     """Sends delivered messages again, by appending copies to the bulk lane in their original order.
@@ -429,8 +429,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Deletes an empty destination, including its policy, pauses and circuit breakers. Returns
     INVALID_ARGUMENT if it has messages, dead letters or tenant settings, or if a route leads to
     it. Returns NOT_FOUND if it does not exist, or ABORTED if `etag` is set and outdated. With
-    auto-create, the next message creates the destination again. From feature level 5 on, its
-    retained messages, attempts, dedup ids, counts and subscriptions are also deleted.
+    auto-create, the next message creates the destination again. Its retained messages, attempts,
+    dedup ids, counts and subscriptions are also deleted.
     """
     GetDestination: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.GetDestinationRequest, _admin_service_pb2.GetDestinationResponse]  # type: ignore[assignment]
     """Returns one destination. Returns NOT_FOUND if it does not exist."""
@@ -506,12 +506,12 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Finds the copies of a message by its id, among queued messages, dead letters, retained messages
     and recent attempts. Each page searches for about 0.1 s, and may be empty. One page is usually
     enough, unless the node is busy or has not indexed its backlog yet. Returns NOT_FOUND if the
-    destination does not exist. Returns UNAVAILABLE below feature level 5. Since 0.5.0.
+    destination does not exist. Since 0.5.0.
     """
     SearchUser: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.SearchUserRequest, _admin_service_pb2.SearchUserResponse]  # type: ignore[assignment]
     """Lists a user's undelivered messages at all destinations of a tenant, or finds the tenants that
-    have the user. ListDeliveries has the user's past deliveries. Each page searches for about
-    0.1 s, and may be empty. Returns UNAVAILABLE below feature level 8. Since 0.8.0.
+    have the user. ListDeliveries has the user's past deliveries. Each page searches for about 0.1
+    s, and may be empty. Since 0.8.0.
     """
     PurgeMessages: _aio.UnaryUnaryMultiCallable[_admin_service_pb2.PurgeMessagesRequest, _admin_service_pb2.PurgeMessagesResponse]  # type: ignore[assignment]
     """Permanently deletes the messages of a destination, a tenant or a queue, and ends their leases.
@@ -597,15 +597,15 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     RecordSync: _aio.UnaryUnaryMultiCallable[_syncs_pb2.RecordSyncRequest, _syncs_pb2.RecordSyncResponse]  # type: ignore[assignment]
     """Adds what a loader has loaded and dropped to a tenant's counts, and waits until that is stored.
-    Does nothing below feature level 8, or for a tenant without settings. Since 0.8.0.
+    Does nothing for a tenant without settings. Since 0.8.0.
     """
     ListLastSyncs: _aio.UnaryUnaryMultiCallable[_syncs_pb2.ListLastSyncsRequest, _syncs_pb2.ListLastSyncsResponse]  # type: ignore[assignment]
     """Returns the last sync of each of a tenant's warehouses. Returns UNAVAILABLE while a shard has
-    no leader. The list is empty below feature level 8. Since 0.8.0.
+    no leader. Since 0.8.0.
     """
     RecordTables: _aio.UnaryUnaryMultiCallable[_warehouse_tables_pb2.RecordTablesRequest, _warehouse_tables_pb2.RecordTablesResponse]  # type: ignore[assignment]
-    """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Does
-    nothing below feature level 8. Since 0.8.0.
+    """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Since
+    0.8.0.
     """
     ListWarehouseTables: _aio.UnaryUnaryMultiCallable[_warehouse_tables_pb2.ListWarehouseTablesRequest, _warehouse_tables_pb2.ListWarehouseTablesResponse]  # type: ignore[assignment]
     """Lists the tables that may have rows of a tenant, also after it has disconnected them or was
@@ -613,7 +613,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """
     ForgetTables: _aio.UnaryUnaryMultiCallable[_warehouse_tables_pb2.ForgetTablesRequest, _warehouse_tables_pb2.ForgetTablesResponse]  # type: ignore[assignment]
     """Stops naming the tables that a tenant is no longer connected to. Deletes no rows, and cancels a
-    pending deletion of hosted tables. Needs feature level 8. Since 0.8.0.
+    pending deletion of hosted tables. Since 0.8.0.
     """
     SwapLoginState: _aio.UnaryUnaryMultiCallable[_logins_pb2.SwapLoginStateRequest, _logins_pb2.SwapLoginStateResponse]  # type: ignore[assignment]
     """Atomically compares and replaces the state of a set of credentials, and returns the stored
@@ -654,7 +654,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     GetUsage: _aio.UnaryUnaryMultiCallable[_usage_pb2.GetUsageRequest, _usage_pb2.GetUsageResponse]  # type: ignore[assignment]
     """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
     Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
-    link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+    link that is limited to some destinations. Since 0.7.0.
     """
     ReplayMessages: _aio.UnaryUnaryMultiCallable[_history_pb2.ReplayMessagesRequest, _history_pb2.ReplayMessagesResponse]  # type: ignore[assignment]
     """Sends delivered messages again, by appending copies to the bulk lane in their original order.
@@ -810,8 +810,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Deletes an empty destination, including its policy, pauses and circuit breakers. Returns
         INVALID_ARGUMENT if it has messages, dead letters or tenant settings, or if a route leads to
         it. Returns NOT_FOUND if it does not exist, or ABORTED if `etag` is set and outdated. With
-        auto-create, the next message creates the destination again. From feature level 5 on, its
-        retained messages, attempts, dedup ids, counts and subscriptions are also deleted.
+        auto-create, the next message creates the destination again. Its retained messages, attempts,
+        dedup ids, counts and subscriptions are also deleted.
         """
 
     @_abc_1.abstractmethod
@@ -1007,7 +1007,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Finds the copies of a message by its id, among queued messages, dead letters, retained messages
         and recent attempts. Each page searches for about 0.1 s, and may be empty. One page is usually
         enough, unless the node is busy or has not indexed its backlog yet. Returns NOT_FOUND if the
-        destination does not exist. Returns UNAVAILABLE below feature level 5. Since 0.5.0.
+        destination does not exist. Since 0.5.0.
         """
 
     @_abc_1.abstractmethod
@@ -1017,8 +1017,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_service_pb2.SearchUserResponse, _abc.Awaitable[_admin_service_pb2.SearchUserResponse]]:
         """Lists a user's undelivered messages at all destinations of a tenant, or finds the tenants that
-        have the user. ListDeliveries has the user's past deliveries. Each page searches for about
-        0.1 s, and may be empty. Returns UNAVAILABLE below feature level 8. Since 0.8.0.
+        have the user. ListDeliveries has the user's past deliveries. Each page searches for about 0.1
+        s, and may be empty. Since 0.8.0.
         """
 
     @_abc_1.abstractmethod
@@ -1236,7 +1236,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_syncs_pb2.RecordSyncResponse, _abc.Awaitable[_syncs_pb2.RecordSyncResponse]]:
         """Adds what a loader has loaded and dropped to a tenant's counts, and waits until that is stored.
-        Does nothing below feature level 8, or for a tenant without settings. Since 0.8.0.
+        Does nothing for a tenant without settings. Since 0.8.0.
         """
 
     @_abc_1.abstractmethod
@@ -1246,7 +1246,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_syncs_pb2.ListLastSyncsResponse, _abc.Awaitable[_syncs_pb2.ListLastSyncsResponse]]:
         """Returns the last sync of each of a tenant's warehouses. Returns UNAVAILABLE while a shard has
-        no leader. The list is empty below feature level 8. Since 0.8.0.
+        no leader. Since 0.8.0.
         """
 
     @_abc_1.abstractmethod
@@ -1255,8 +1255,8 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _warehouse_tables_pb2.RecordTablesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_warehouse_tables_pb2.RecordTablesResponse, _abc.Awaitable[_warehouse_tables_pb2.RecordTablesResponse]]:
-        """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Does
-        nothing below feature level 8. Since 0.8.0.
+        """Stores where a loader writes a tenant's rows, and which erasures it has applied there. Since
+        0.8.0.
         """
 
     @_abc_1.abstractmethod
@@ -1276,7 +1276,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_warehouse_tables_pb2.ForgetTablesResponse, _abc.Awaitable[_warehouse_tables_pb2.ForgetTablesResponse]]:
         """Stops naming the tables that a tenant is no longer connected to. Deletes no rows, and cancels a
-        pending deletion of hosted tables. Needs feature level 8. Since 0.8.0.
+        pending deletion of hosted tables. Since 0.8.0.
         """
 
     @_abc_1.abstractmethod
@@ -1377,7 +1377,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_usage_pb2.GetUsageResponse, _abc.Awaitable[_usage_pb2.GetUsageResponse]]:
         """Returns the events, deliveries and storage of one tenant or of each, over all destinations.
         Returns UNAVAILABLE while any shard has no leader, and PERMISSION_DENIED to a token or portal
-        link that is limited to some destinations. Since 0.7.0; needs feature level 7.
+        link that is limited to some destinations. Since 0.7.0.
         """
 
     @_abc_1.abstractmethod

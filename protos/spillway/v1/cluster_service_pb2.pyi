@@ -59,6 +59,7 @@ class Topology(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     FORMER_IDS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     cluster: _builtins.str
     """The cluster's name, from its configuration."""
     shard_count: _builtins.int
@@ -73,6 +74,8 @@ class Topology(_message.Message):
     while the node does not know it. A client that knows the id must ignore a node that gives
     another one: that node belongs to another cluster, even if the name is the same.
     """
+    version: _builtins.str
+    """The software's version at the node that responds. Since 0.9.0."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """All nodes. One with several processes is listed once for each, as n1, n1/1, n1/2 and so on.
@@ -98,10 +101,11 @@ class Topology(_message.Message):
         shards: _abc.Iterable[Global___Shard] | None = ...,
         cluster_id: _builtins.str = ...,
         former_ids: _abc.Iterable[_builtins.str] | None = ...,
+        version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "cluster_id", b"cluster_id", "former_ids", b"former_ids", "nodes", b"nodes", "shard_count", b"shard_count", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "cluster_id", b"cluster_id", "former_ids", b"former_ids", "nodes", b"nodes", "shard_count", b"shard_count", "shards", b"shards", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -339,9 +343,7 @@ class GetNodeStatusResponse(_message.Message):
     streams: _builtins.int
     """Open Produce, Lease and Ack streams of clients."""
     streams_max: _builtins.int
-    """Maximum number of such streams that the node accepts (its setting `streams_max`). 0 if the node
-    runs an older version.
-    """
+    """Maximum number of such streams that the node accepts (its setting `streams_max`)."""
     seal_key_id: _builtins.str
     """The id of the key with which it seals secrets; empty if it has none."""
     disk_id: _builtins.str
@@ -354,9 +356,7 @@ class GetNodeStatusResponse(_message.Message):
 
     @_builtins.property
     def processes(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProcessReport]:
-        """The node's processes. The node's `streams` is the highest count among them. Empty if the node
-        runs an older version.
-        """
+        """The node's processes. The node's `streams` is the highest count among them."""
 
     @_builtins.property
     def nodes_unreachable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -364,7 +364,7 @@ class GetNodeStatusResponse(_message.Message):
 
     @_builtins.property
     def checklist(self) -> Global___NodeChecklist:
-        """Set if the request asks for it, unless the node runs an older version."""
+        """Set if the request asks for it."""
 
     def __init__(
         self,
@@ -778,7 +778,7 @@ class ReplicaReport(_message.Message):
     lag: _builtins.int
     """Number of entries that the leader had committed and this replica had not applied."""
     role: _builtins.str
-    """As in GroupStatus. Empty if the node runs an older version."""
+    """As in GroupStatus."""
     def __init__(
         self,
         *,

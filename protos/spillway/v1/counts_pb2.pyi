@@ -271,7 +271,7 @@ class GetHistoryRequest(_message.Message):
     day: _builtins.bool
     """Selects the last day instead of the last hour."""
     exact_tenant: _builtins.bool
-    """Leaves out the additional endpoints of `tenant`. Nodes before 0.8.0 ignore it."""
+    """Leaves out the additional endpoints of `tenant`."""
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 100 destinations to sum over. If empty, every destination in which the token covers all

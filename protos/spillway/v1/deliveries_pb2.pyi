@@ -166,7 +166,7 @@ class ListDeliveriesRequest(_message.Message):
     page_token: _builtins.str
     """The `next_page_token` of the previous response; empty for the first page."""
     exact_tenant: _builtins.bool
-    """Leaves out the additional endpoints of `tenant`. Nodes before 0.8.0 ignore it."""
+    """Leaves out the additional endpoints of `tenant`."""
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only these destinations, or the targets of these routes; up to 1000. If empty, all that the

@@ -214,10 +214,7 @@ class ListAttemptsRequest(_message.Message):
     tenant: _builtins.str
     """The tenant's name."""
     all_tenants: _builtins.bool
-    """Lists the attempts of all tenants instead, which needs a scope for all of them. Returns
-    UNAVAILABLE while another node is older than 0.5.0. An older node itself ignores this field;
-    see the response.
-    """
+    """Lists the attempts of all tenants instead, which needs a scope for all of them."""
     def __init__(
         self,
         *,
@@ -302,8 +299,7 @@ class ReplayMessagesRequest(_message.Message):
     to_endpoint: _builtins.int
     """Replays to one of the tenant's additional endpoints, such as 2 for "acme#2". Only messages that
     match that endpoint's subscription filter are queued. Requires `tenant` and a colocated
-    destination. Nodes before 0.6.0 ignore the field, so first check that a `validate_only`
-    response echoes it.
+    destination.
     """
     name_full_tenants: _builtins.bool
     """Only between nodes: asks for `full_tenants` in the response, instead of RESOURCE_EXHAUSTED."""

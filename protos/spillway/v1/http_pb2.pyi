@@ -186,8 +186,7 @@ class Endpoint(_message.Message):
         """The fields that a customer set: "url", "oauth2", "aws", "tls", "headers.NAME" and
         "values.NAME". A customer's URL must be public, and never receives the destination's
         credentials. If the customer did not set the URL, its other fields do not override the
-        destination's. An entry remains until its field changes. For older clients, responses repeat
-        the list in `secrets`, as "(set_by_customer)". Since 0.5.0.
+        destination's. An entry remains until its field changes. Since 0.5.0.
         """
 
     @_builtins.property
@@ -522,8 +521,7 @@ class Batch(_message.Message):
     """An expression that translates each `item` of that list."""
     stores_rest: _builtins.bool
     """Set this if a receiver that responds with 400 or 422 still stores the messages that `failed`
-    does not list. Otherwise those messages are sent again. Since 0.6.0; dispatchers of 0.5.0 act
-    as if it were true.
+    does not list. Otherwise those messages are sent again. Since 0.6.0.
     """
     auto_wait: _builtins.bool
     """In a cluster of more than 12 node processes, a batch without a `wait` fills for about a second.

@@ -76,13 +76,12 @@ class _OutcomeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Outcome.Value
     """The consumer needs more time. The lease continues."""
     OUTCOME_SKIP: _Outcome.ValueType  # 8
     """The consumer filtered the message out. The message is removed as with ACK, but counts as
-    discarded, and says nothing about the destination's health. Since 0.5; below feature level 5 it
-    is treated as ACK.
+    discarded, and says nothing about the destination's health. Since 0.5.
     """
     OUTCOME_HOLD: _Outcome.ValueType  # 9
     """The message violates its tenant's tracking plan, so its queue waits. It is offered again when
     the plan or the endpoint changes, on RetryStuckQueues, and otherwise after 1 to 2 hours. No
-    attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
+    attempt is counted, and no circuit breaker trips. Since 0.7.0.
     """
 
 class Outcome(_Outcome, metaclass=_OutcomeEnumTypeWrapper):
@@ -112,13 +111,12 @@ OUTCOME_EXTEND: Outcome.ValueType  # 7
 """The consumer needs more time. The lease continues."""
 OUTCOME_SKIP: Outcome.ValueType  # 8
 """The consumer filtered the message out. The message is removed as with ACK, but counts as
-discarded, and says nothing about the destination's health. Since 0.5; below feature level 5 it
-is treated as ACK.
+discarded, and says nothing about the destination's health. Since 0.5.
 """
 OUTCOME_HOLD: Outcome.ValueType  # 9
 """The message violates its tenant's tracking plan, so its queue waits. It is offered again when
 the plan or the endpoint changes, on RetryStuckQueues, and otherwise after 1 to 2 hours. No
-attempt is counted, and no circuit breaker trips. Since 0.7.0; refused below feature level 7.
+attempt is counted, and no circuit breaker trips. Since 0.7.0.
 """
 Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
@@ -219,7 +217,7 @@ class ProduceRecord(_message.Message):
     no control characters. If empty, records are not deduplicated.
     """
     lane: Global___Lane.ValueType
-    """The message's lane; default LIVE. Until all nodes run 0.4.0, every message is LIVE."""
+    """The message's lane; default LIVE."""
     is_event: _builtins.bool
     """The record is an event that its origin may resend hours later, as a phone, a webhook's sender or
     an import does. If the destination has the default `dedup_window` of 10 minutes, the `dedup_id`
@@ -535,7 +533,7 @@ class Subscribe(_message.Message):
     """Grants leases only in response to `demand` requests. The node announces destinations that have
     work in `ready`. One stream can then serve any number of destinations without holding idle
     leases. Requires `local_only`, and ignores `credit`. The node confirms immediately by setting
-    `on_demand` in a response. Older nodes do not confirm, and grant no leases.
+    `on_demand` in a response.
     """
     http_only: _builtins.bool
     """With `on_demand`: takes only destinations that have an HTTP target."""
@@ -553,8 +551,7 @@ class Subscribe(_message.Message):
     """
     uid_tags: _builtins.bool
     """With `http_only`: declares that the consumer includes `uid_tag` in the message ids that it
-    sends. The node's shards do not start tagging messages while a consumer without this support is
-    connected. Since 0.6.0.
+    sends, as it must. Only nodes of 0.8.0 read it. Since 0.6.0.
     """
     zone: _builtins.str
     """With `on_demand`: the availability zone in which the consumer runs; up to 255 bytes. Nodes
@@ -717,11 +714,11 @@ class LeaseResponse(_message.Message):
     """
     dry: _builtins.bool
     """With `hints`, set whenever the value changes. True means that this node has no ready messages,
-    so the stream needs no credit. Nodes before 0.4.0 never set it.
+    so the stream needs no credit.
     """
     heartbeat_ms: _builtins.int
     """On demand, set in the first response and when it changes: from now on, responses come at least
-    this often. Nodes before 0.7.0 never set it.
+    this often.
     """
     takes_acks: _builtins.bool
     """Set together with `on_demand` if requests of this stream may have an `ack`. Since 0.8.0."""
@@ -847,7 +844,7 @@ class LeasedRun(_message.Message):
     """The queue's ordering key."""
     lease_ms: _builtins.int
     """How long the lease lasts from its grant, in milliseconds. For clients whose clock differs from
-    the leader's. 0 if the node runs an older version.
+    the leader's.
     """
     lane: Global___Lane.ValueType
     """The queue's lane. Unspecified for LIVE."""
@@ -860,7 +857,7 @@ class LeasedRun(_message.Message):
     destination_revision: _builtins.int
     """With `Subscribe.endpoints`: the destination's `etag` as a number, as the granting node knew it.
     A later version has a higher number. Do not send the messages with the settings of an earlier
-    version. 0 if the node runs a version before 0.7.0.
+    version.
     """
     awaited: _builtins.bool
     """On demand: other messages are known to wait for the end of this lease, so its settlement should

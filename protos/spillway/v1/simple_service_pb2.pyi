@@ -48,7 +48,7 @@ class SendRequest(_message.Message):
     def request_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """If the call combines several requests: the number of records in each, in order. If the call
         times out while waiting for admission, earlier requests are stored completely and later
-        requests not at all. Since 0.7.0; older nodes ignore it.
+        requests not at all. Since 0.7.0.
         """
 
     def __init__(
@@ -162,8 +162,7 @@ class ReceiveRequest(_message.Message):
     run_messages_max: _builtins.int
     """Maximum number of messages from one queue; 1 to 1024, default 1. These messages form a run:
     they share a lease, and are adjacent and in order in the response. Process them in order, and
-    stop at the first failure. The policy's `run_messages_max` also applies. Nodes before 0.5.0
-    return one message per queue.
+    stop at the first failure. The policy's `run_messages_max` also applies.
     """
     @_builtins.property
     def wait(self) -> _duration_pb2.Duration:

@@ -90,7 +90,7 @@ class SimpleServiceServicer:
 
     def SettleAndReceive(self, request, context):
         """Does Settle and Receive in one call, which is the fastest loop. After an error, repeat the same
-        request. Since 0.5.0: an older node responds with UNIMPLEMENTED, and has done nothing.
+        request. Since 0.5.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

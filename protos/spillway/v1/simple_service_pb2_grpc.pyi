@@ -50,7 +50,7 @@ class SimpleServiceStub:
     """
     SettleAndReceive: _grpc.UnaryUnaryMultiCallable[_simple_service_pb2.SettleAndReceiveRequest, _simple_service_pb2.SettleAndReceiveResponse]
     """Does Settle and Receive in one call, which is the fastest loop. After an error, repeat the same
-    request. Since 0.5.0: an older node responds with UNIMPLEMENTED, and has done nothing.
+    request. Since 0.5.0.
     """
 
 @_typing.type_check_only
@@ -75,7 +75,7 @@ class SimpleServiceAsyncStub(SimpleServiceStub):
     """
     SettleAndReceive: _aio.UnaryUnaryMultiCallable[_simple_service_pb2.SettleAndReceiveRequest, _simple_service_pb2.SettleAndReceiveResponse]  # type: ignore[assignment]
     """Does Settle and Receive in one call, which is the fastest loop. After an error, repeat the same
-    request. Since 0.5.0: an older node responds with UNIMPLEMENTED, and has done nothing.
+    request. Since 0.5.0.
     """
 
 class SimpleServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -121,7 +121,7 @@ class SimpleServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_simple_service_pb2.SettleAndReceiveResponse, _abc.Awaitable[_simple_service_pb2.SettleAndReceiveResponse]]:
         """Does Settle and Receive in one call, which is the fastest loop. After an error, repeat the same
-        request. Since 0.5.0: an older node responds with UNIMPLEMENTED, and has done nothing.
+        request. Since 0.5.0.
         """
 
 def add_SimpleServiceServicer_to_server(servicer: SimpleServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

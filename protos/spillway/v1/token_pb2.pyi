@@ -399,7 +399,7 @@ class GetCallerResponse(_message.Message):
     name: _builtins.str
     """Who the caller is, as the audit log says."""
     messages_per_second: _builtins.int
-    """The token's rate limit in each process; 0: none. Nodes before 0.5.0 do not set it."""
+    """The token's rate limit in each process; 0: none."""
     link_tenant: _builtins.str
     """The tenant, if the caller uses a portal link's token. Since 0.5.0."""
     offered_only: _builtins.bool

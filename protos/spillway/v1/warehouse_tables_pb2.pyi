@@ -45,7 +45,7 @@ class _RemainsReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Remains
     REMAINS_REASON_NOT_ERASABLE: _RemainsReason.ValueType  # 7
     """The loader could not erase in some table or file, such as a customer's copy."""
     REMAINS_REASON_NOT_REPORTED: _RemainsReason.ValueType  # 8
-    """The loader does not report erasures, or the cluster is below feature level 8."""
+    """The loader does not report erasures."""
     REMAINS_REASON_DELETING: _RemainsReason.ValueType  # 9
     """The whole tenant is erased, and a loader has yet to delete the tables that the hub hosts."""
     REMAINS_REASON_LEFT: _RemainsReason.ValueType  # 10
@@ -73,7 +73,7 @@ REMAINS_REASON_MOVED: RemainsReason.ValueType  # 6
 REMAINS_REASON_NOT_ERASABLE: RemainsReason.ValueType  # 7
 """The loader could not erase in some table or file, such as a customer's copy."""
 REMAINS_REASON_NOT_REPORTED: RemainsReason.ValueType  # 8
-"""The loader does not report erasures, or the cluster is below feature level 8."""
+"""The loader does not report erasures."""
 REMAINS_REASON_DELETING: RemainsReason.ValueType  # 9
 """The whole tenant is erased, and a loader has yet to delete the tables that the hub hosts."""
 REMAINS_REASON_LEFT: RemainsReason.ValueType  # 10

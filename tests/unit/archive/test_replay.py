@@ -52,27 +52,25 @@ async def test_an_old_erasure_of_the_tenant_that_is_listed_again_is_not_repeated
 
 
 @pytest.mark.parametrize(
-    ("head_ms", "messages", "redriven", "level", "watermark_ms", "late"),
+    ("head_ms", "messages", "redriven", "watermark_ms", "late"),
     [
-        (3000, 5, 0, 6, None, {"acme": 3000}),
-        (20_000, 5, 0, 7, 3000, {}),
-        (20_000, 1, 1, 7, 3000, {}),
-        (20_000, 5, 1, 7, 3000, {"acme": 3000}),
-        (20_000, 10_000, 0, 7, 3000, {"acme": 3000}),
-        (20_000, 5, 1, 7, 20_000, {}),
-        (20_000, 5, 1, 7, None, {"acme": 0}),  # a backlog of unknown age is not archived
-        (3000, 5, 1, 6, None, {"acme": 3000}),  # older nodes are not asked for a watermark
+        (3000, 5, 0, None, {"acme": 3000}),
+        (20_000, 5, 0, 3000, {}),
+        (20_000, 1, 1, 3000, {}),
+        (20_000, 5, 1, 3000, {"acme": 3000}),
+        (20_000, 10_000, 0, 3000, {"acme": 3000}),
+        (20_000, 5, 1, 20_000, {}),
+        (20_000, 5, 1, None, {"acme": 0}),  # a backlog of unknown age is not archived
     ],
 )
 async def test_the_watermark_decides_where_a_queue_may_hide_older_events(
-    replay, admin, head_ms, messages, redriven, level, watermark_ms, late
+    replay, admin, head_ms, messages, redriven, watermark_ms, late
 ):
     async def list_queues(destination, tenant):
         head_time = EPOCH + timedelta(milliseconds=head_ms)
         yield SimpleNamespace(tenant="acme", key="ada", messages=messages, enqueue_time=head_time)
 
     admin.list_queues = list_queues
-    admin.feature_level.return_value = level
     admin.destination_stats.return_value = SimpleNamespace(
         messages=messages, redriven_total=redriven, shards_missing=()
     )

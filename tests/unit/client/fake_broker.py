@@ -17,6 +17,7 @@ from typing import Any
 import grpc
 from spillway.contract import snapshot
 from spillway.contract.hashing import queue_key, shard_of
+from spillway.contract.version import VERSION
 from spillway.v1 import admin_service_pb2_grpc as admin_rpc
 from spillway.v1 import cluster_service_pb2 as cluster
 from spillway.v1 import cluster_service_pb2_grpc as cluster_rpc
@@ -81,7 +82,7 @@ class FakeCluster:
         )
         self.lease_ms = 30_000
         self.clock_ahead = 0.0  # seconds
-        self.tells_lease = True  # as nodes since 0.4 do
+        self.version = VERSION  # Nodes up to 0.8.0 give none.
         self.outstanding_high = 0
         self.released = 0  # messages that were given back
         self.admin = AdminState()
@@ -111,7 +112,9 @@ class FakeCluster:
 
     def topology(self) -> cluster.Topology:
         """Returns the topology, which is the same at all nodes."""
-        out = cluster.Topology(cluster=self.name, shard_count=self.shard_count)
+        out = cluster.Topology(
+            cluster=self.name, shard_count=self.shard_count, version=self.version
+        )
         for node in self.nodes.values():
             out.nodes.add(id=node.name, address=node.address)
         for shard, leader in self.leaders.items():
@@ -203,7 +206,7 @@ class FakeCluster:
                 )
                 lease_ms = stream.subscribe.lease_duration.ToMilliseconds() or self.lease_ms
                 run.expire_unix_ms = int((time.time() + self.clock_ahead) * 1000) + lease_ms
-                run.lease_ms = lease_ms if self.tells_lease else 0
+                run.lease_ms = lease_ms
                 for sequence, message, attempts in list(queue)[:limit]:
                     if run.messages and stream.bytes <= 0:
                         break
@@ -486,7 +489,7 @@ class FakeNode(queue_rpc.QueueServiceServicer, cluster_rpc.ClusterServiceService
     ) -> AsyncIterator[cluster.WatchTopologyResponse]:
         if not self.joined:
             yield cluster.WatchTopologyResponse(
-                topology=cluster.Topology(cluster=self.cluster.name)
+                topology=cluster.Topology(cluster=self.cluster.name, version=self.cluster.version)
             )
         await self.answers.wait()
         while True:

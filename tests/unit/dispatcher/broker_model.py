@@ -64,7 +64,7 @@ class Run:
         self.fencing_token = token
         self.destination, self.tenant, self.key = queue.name
         self.probe = self.merges = self.skips_pickup = False
-        self.destination_revision = 0 if broker.old else broker.etags.get(self.destination, 0)
+        self.destination_revision = broker.etags.get(self.destination, 0)
         self.messages = [replace(m) for m in list(queue.messages)[:count]]
         self.count = len(self.messages)
         self.bytes = sum(len(message.payload) for message in self.messages)
@@ -212,7 +212,6 @@ class FakeBroker:
         self.tokens = 0
         self.sequences = 0
         self.failing = False
-        self.old = False  # its leases name no revision, as before version 0.7.0
         # It tells the dispatcher of each change, which real nodes do only while a destination has
         # work.
         self.announces = True

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
 import re
 from collections.abc import Awaitable, Callable, Hashable
 from datetime import UTC, datetime
@@ -42,8 +41,6 @@ INDEXES_MAX = 2048
 PAGE_READS_MAX, LISTINGS_MAX = 64, 256
 # How many erasures are handled before yielding to the event loop. They take a few milliseconds.
 ERASURES_PER_TURN = 500
-# Nodes before 0.8.0 list erasures without numbers. Those are listed again after this long.
-UNNUMBERED_SECONDS = 600.0
 
 T = TypeVar("T")
 
@@ -96,15 +93,12 @@ class SharedArchive:
         self._admin = admin
         self._cursor: str | None = None  # in the cluster's list of erasures; None before any poll
         self.numbers = ErasureNumbers()
-        self._list_again_at = math.inf
 
     async def poll_erasures(self) -> None:
         """Learns of finished erasures. A running one has no time yet, and is listed again when it
         has finished."""
-        now, listed = asyncio.get_running_loop().time(), list[ListedErasure]()
-        lists_again = now > self._list_again_at
-        cursor = "" if lists_again else self._cursor or ""
-        entries, cursor = await erasures.list_in_cluster(self._admin, cursor, listed)
+        listed: list[ListedErasure] = []
+        entries, cursor = await erasures.list_in_cluster(self._admin, self._cursor or "", listed)
         # The cluster forgets erasures after 30 days, so the first poll adds the archive's list.
         if self._cursor is None:
             for file in (await erasures.read_stored(self.uncached)).values():
@@ -120,10 +114,6 @@ class SharedArchive:
         self._cursor = cursor
         for erasure in listed:
             self.numbers.add(erasure)
-        if lists_again:
-            self._list_again_at = math.inf
-        if not all(erasure.number for erasure in listed):
-            self._list_again_at = min(self._list_again_at, now + UNNUMBERED_SECONDS)
 
     def erasures_of(self, tenant: str) -> ErasureList:
         """Returns a tenant's list, to which later polls add."""

@@ -17,6 +17,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 import grpc
+from spillway.client.net import versions
 from spillway.client.net.connection import Channels
 from spillway.contract.limits import FRAME_BYTES_MAX
 from spillway.primitives.backoff import Backoff
@@ -42,7 +43,7 @@ _HEALTH = "/grpc.health.v1.Health/Check"
 _TOPOLOGY = "/spillway.v1.ClusterService/GetTopology"
 # Serialized HealthCheckResponse messages.
 _SERVING, _NOT_SERVING = b"\x08\x01", b"\x08\x02"
-# A HealthCheckRequest with this name, which older nodes do not know.
+# A HealthCheckRequest with this name.
 _READINESS = b"\x0a\x09readiness"
 
 
@@ -120,6 +121,7 @@ class Nodes:
         self._has_node = asyncio.Event()
         self._reconnects = Backoff(RECONNECT_SECONDS_MIN, RECONNECT_SECONDS_MAX)
         self._reconnect_at = 0.0
+        self._new_enough: set[str] = set()  # addresses
         self._trouble = self._no_response = f"no node responds at {', '.join(addresses)}"
 
     @property
@@ -133,7 +135,11 @@ class Nodes:
         async with asyncio.TaskGroup() as draining:
             for address in itertools.cycle(self._addresses):
                 channel = self._channels.get(address, "control")
-                if await self._serves(channel) and await self._has_required_auth(address, channel):
+                if (
+                    await self._serves(channel)
+                    and await self._is_new_enough(address, channel)
+                    and await self._has_required_auth(address, channel)
+                ):
                     if address != self.node.address or not self._has_node.is_set():
                         log.info("forwarding calls to %s", address)
                     if channel is not self.node.channel:
@@ -197,19 +203,35 @@ class Nodes:
             self._trouble += hint
             log.warning("%s", self._trouble)
 
+    async def _is_new_enough(self, address: str, channel: Any) -> bool:
+        """Returns False if a node is too old; see `versions`. This program has no token to read the
+        topology with, but a node says that it does not know a call before it asks for one."""
+        if address in self._new_enough:
+            return True
+        response = await _probe(channel, versions.PROBE, PROBE_SECONDS)
+        if response is grpc.StatusCode.UNIMPLEMENTED:
+            self._note_trouble(address, versions.TOO_OLD)
+            return False
+        if isinstance(response, bytes) or response.name not in versions.UNANSWERED:
+            self._new_enough.add(address)
+        return True
+
+    def _note_trouble(self, address: str, trouble: str) -> None:
+        if trouble != self._trouble:
+            self._trouble = trouble
+            log.error("%s: %s", address, trouble)
+
     async def _has_required_auth(self, address: str, channel: Any) -> bool:
         """Returns whether a node refuses a call without a token, or need not do so."""
         if not self._needs_tokens:
             return True
         if isinstance(code := await _probe(channel, _TOPOLOGY, PROBE_SECONDS), grpc.StatusCode):
             return code is grpc.StatusCode.UNAUTHENTICATED
-        trouble = (
+        self._note_trouble(
+            address,
             "the nodes have no authentication, so anybody could use them; start them with --auth "
-            "tokens, or pass --allow-insecure"
+            "tokens, or pass --allow-insecure",
         )
-        if trouble != self._trouble:
-            self._trouble = trouble
-            log.error("%s: %s", address, trouble)
         return False
 
     async def other(self, address: str, known: Node | None) -> Node | None:

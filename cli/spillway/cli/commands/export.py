@@ -21,10 +21,6 @@ if TYPE_CHECKING:
     from spillway.client import Admin, Destination
 
 AT_ONCE = 100  # destinations in one request
-GUARD_COMMENT = """\
-# The next entry is only a marker, and you need not set its variable or upgrade anything. It makes
-# versions that cannot open sealed secrets refuse this file, instead of sending the sealed text as a
-# password."""
 
 app = typer.Typer()
 
@@ -101,18 +97,16 @@ def _toml(kind: str, table: dict[str, Any]) -> str:
     """Writes one [[table]]. Given a list of short ones, the library would write `kind = [...]`,
     which cannot follow other tables."""
     import tomli_w
-    from spillway.contract.http.guard import GUARD
 
     expressions = "".join(table.get("http", {}).get("mapping", {}).values())
     # TOML's multi-line strings turn CR LF into LF.
     in_lines = "\n" in expressions and "\\r" not in repr(table)
-    text = (
+    return (
         tomli_w.dumps({kind: table}, multiline_strings=in_lines).replace(
             f"[{kind}]\n", f"[[{kind}]]\n", 1
         )
         + "\n"
     )
-    return text.replace(f'\n"{GUARD}" = ', f'\n{GUARD_COMMENT}\n"{GUARD}" = ')
 
 
 async def _definitions(

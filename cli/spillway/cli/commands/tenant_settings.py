@@ -363,10 +363,7 @@ async def export(
 
     The output includes secrets, and `tenant apply -f` can read it back. If DESTINATION is the
     source of a route, the output contains the subscriptions. Export each target too, to get the
-    tenants' URLs and credentials.
-
-    If secrets are sealed, `http.secrets` has an entry "(needs …)". This marker makes older versions
-    reject the file, and needs no action."""
+    tenants' URLs and credentials."""
     from spillway.client.files.field_keys import with_units
     from spillway.client.files.policy_export import tenant_table
 

@@ -95,7 +95,6 @@ PURGE_TIMEOUT_SECONDS = 120.0
 PURGE_ATTEMPT_SECONDS_MAX = 60.0  # a million queues take their time
 REDRIVE_TIMEOUT_SECONDS = 60.0
 SELECTORS_LEVEL = 9  # the feature level from which calls know `reason` and `held_only`
-SINGLE_LETTERS_LEVEL = 4  # the feature level from which a call can select one dead letter
 FIND_TIMEOUT_SECONDS = 30.0
 FIND_ATTEMPT_SECONDS_MAX = 20.0  # the broker may look through very many queues
 PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
@@ -542,7 +541,7 @@ class Admin(
         request = pb.PurgeDeadLettersRequest(
             destination=destination,
             tenant=tenant,
-            only=await self._dead_letter_id(only),
+            only=self._dead_letter_id(only),
             reason=await self._selected_reason(reason),
             whole_tenant=whole_tenant,
             whole_destination=whole_destination,
@@ -563,16 +562,13 @@ class Admin(
                 "needs every node at 0.9.0 or later, because an older node would select everything",
             )
 
-    async def _dead_letter_id(self, only: Receipt | None) -> pb.DeadLetterId | None:
+    def _dead_letter_id(self, only: Receipt | None) -> pb.DeadLetterId | None:
         if only is None:
             return None
         if not (0 < only.shard < 1 << 32 and 0 <= only.sequence < 1 << 64):
             raise InvalidArgument(
                 "only", f"{only.shard}/{only.sequence} is not the shard and sequence of a message"
             )
-        await Cluster(self._router, self._channels)._require_level(
-            SINGLE_LETTERS_LEVEL, "selecting one dead letter"
-        )
         return pb.DeadLetterId(shard=only.shard, sequence=only.sequence)
 
     async def redrive_dead_letters(
@@ -606,7 +602,7 @@ class Admin(
             tenant=tenant,
             key=_checked_key(tenant, key),
             messages_per_second=messages_per_second,
-            only=await self._dead_letter_id(only),
+            only=self._dead_letter_id(only),
             reason=await self._selected_reason(reason),
             validate_only=dry_run,
         )
@@ -625,9 +621,11 @@ class Admin(
             address = self._address(turn)
             turn += 1
             channel = self._channels.get(address, "control")
-            call = rpc.AdminServiceStub(channel).RedriveDeadLetters(request)
+            call = None
 
             try:
+                await self._require_version(address, timeout)
+                call = rpc.AdminServiceStub(channel).RedriveDeadLetters(request)
                 while (response := await _next_response(call, channel, address, heard)) is not None:
                     self._answered(address)
                     backoff.reset()
@@ -649,7 +647,8 @@ class Admin(
                     raise failed from None
                 failure = failed
             finally:
-                call.cancel()
+                if call is not None:
+                    call.cancel()
 
             if not dry_run:
                 before = so_far

@@ -17,8 +17,8 @@ import grpc
 from google.protobuf.message import Message
 from spillway.client.admin.convert import python_field
 from spillway.client.errors import (
-    InternalError,
     InvalidArgument,
+    NodeTooOld,
     NotFound,
     OutcomeUnknown,
     SpillwayError,
@@ -49,16 +49,6 @@ _NO_EFFECT = re.compile(
 )
 
 T = TypeVar("T")
-
-
-class NodeTooOld(InternalError):
-    """The cluster's nodes do not know a call, or would ignore an option of it."""
-
-    def __init__(self, what: str) -> None:
-        super().__init__(
-            f"the nodes are too old for {what}; upgrade every node to this client's version, "
-            f"{VERSION}, and remove any `feature_level_max`"
-        )
 
 
 class Calls:
@@ -101,6 +91,7 @@ class Calls:
         node."""
         if address is not None and self._router.health.is_up(address):
             try:
+                await self._require_version(address, timeout)
                 return await getattr(
                     self._stub(address), request.DESCRIPTOR.name.removesuffix("Request")
                 )(request, timeout=timeout)
@@ -161,19 +152,23 @@ class Calls:
                 ahead.cancel()
 
     async def _attempt(
-        self, turn: int, older: set[str], call: Callable[..., Awaitable[T]], *arguments: Any
+        self, turn: int, older: set[str], call: Callable[[Any, float], Awaitable[T]], seconds: float
     ) -> T:
         """Makes a call at one node: with each `turn`, at the next one that is up. `call` gets the
-        node's stub as its first argument. Adds the address to `older` if the node does not know the
+        node's stub and `seconds`. Adds the address to `older` if the node does not know the
         call, and avoids those in it while there are others."""
         address = self._address(turn, older)
         try:
-            result = await call(self._stub(address), *arguments)
+            await self._require_version(address, seconds)
+            result = await call(self._stub(address), seconds)
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                 older.add(address)
                 if older.issuperset(self._router.watch.addresses):
-                    raise NodeTooOld("this call") from None
+                    raise NodeTooOld(
+                        "the nodes are too old for this call; upgrade every node to this client's "
+                        f"version, {VERSION}"
+                    ) from None
                 raise Unavailable(
                     f"the node at {address} runs an older version, which does not support this call"
                 ) from None
@@ -191,6 +186,9 @@ class Calls:
             raise
         self._answered(address)
         return result
+
+    async def _require_version(self, address: str, seconds: float) -> None:
+        await self._router.watch.versions.require(address, min(seconds, ATTEMPT_SECONDS_MAX))
 
     def _stub(self, address: str) -> Any:
         channel = self._channels.get(address, "control")

@@ -129,9 +129,7 @@ def updated(
     request: pb.UpdateDestinationRequest, response: pb.UpdateDestinationResponse
 ) -> Destination:
     """Returns the destination that an update has stored, with its warnings."""
-    # Credentials that stay at an earlier origin are missing on purpose.
-    is_complete = "credentials" not in request.remove
-    missing = ignored(request.destination, response.destination) if is_complete else []
+    missing = ignored(request.destination, response.destination)
     return destination_from_pb(response.destination, [*response.warnings, *missing])
 
 

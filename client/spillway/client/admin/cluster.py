@@ -4,12 +4,13 @@ them, and for backups. Its methods call ClusterService at any node."""
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from pathlib import Path
 
 from spillway.client.admin.backup import BackupWriter, ChunkReader
 from spillway.client.admin.backup_room import Room, room_in
-from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls, NodeTooOld
+from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import from_pb, member
 from spillway.client.errors import NodeNotFound, Unavailable
 from spillway.client.model import BackupProgress, ClusterStatus, NodeReport, NodeState
@@ -50,8 +51,8 @@ class Cluster(Calls):
         self, *, timeout: float = TIMEOUT_SECONDS
     ) -> dict[str, dict[str, str] | None]:
         """Returns for each node the items of the production checklist that it violates, each with a
-        sentence. A node has None if it does not respond or runs an older version, or if the token
-        may not read all destinations."""
+        sentence. A node has None if it does not respond, or if the token may not read all
+        destinations."""
         response = await self._call(pb.GetClusterStatusRequest(checklist=True), timeout)
         return {
             node.node.id: dict(node.checklist.violations) if node.HasField("checklist") else None
@@ -62,13 +63,10 @@ class Cluster(Calls):
         """Returns the cluster's feature level, as one node knows it. Unlike `status`, it does not
         wait for other nodes."""
         response = await self._call(pb.GetNodeStatusRequest(), timeout)
-        return int(response.feature_level) or 1
+        return int(response.feature_level)
 
-    async def _require_level(self, level: int, what: str, timeout: float = TIMEOUT_SECONDS) -> None:
-        """Raises NodeTooOld below a feature level. It costs a round trip, so it is only for options
-        without which a call would delete more than was meant."""
-        if await self.feature_level(timeout=timeout) < level:
-            raise NodeTooOld(what)
+    async def _require_version(self, address: str, seconds: float) -> None:
+        """Accepts any node, because operators need these calls to upgrade old ones."""
 
     async def drain(self, node_id: str, *, timeout: float = TIMEOUT_SECONDS) -> None:
         """Moves every replica and leadership of a node to others. Returns when that is decided;
@@ -127,7 +125,7 @@ class Cluster(Calls):
         older: set[str] = set()
         for turn in range(BACKUP_ATTEMPTS):
             try:
-                await self._attempt(turn, older, reader.read)
+                await self._attempt(turn, older, lambda stub, _: reader.read(stub), math.inf)
             except Unavailable as error:
                 last = error
                 await asyncio.sleep(backoff.next())
@@ -175,4 +173,4 @@ def status_from_pb(response: pb.GetClusterStatusResponse) -> ClusterStatus:
         )
         for node in response.nodes
     )
-    return from_pb(ClusterStatus, response, nodes=nodes, feature_level=response.feature_level or 1)
+    return from_pb(ClusterStatus, response, nodes=nodes)

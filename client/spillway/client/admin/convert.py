@@ -54,7 +54,6 @@ from spillway.client.policy import NackPolicy
 from spillway.contract import policy as kinds
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
-from spillway.contract.http.fields import levels
 from spillway.contract.http.guard import GUARDS, add_guard, needs
 from spillway.contract.policy import COUNT_MAX, Field, given, put
 from spillway.contract.reasons import is_throttling
@@ -89,8 +88,8 @@ _NAMES = {
     "over_budget": "skip_over_budget",
     **{field.proto: field.name for field in FIELDS["DeliveryPolicy"]},
 }
-# The fields of a policy that older nodes do not know.
-_NEWER_FIELDS = [field for field in FIELDS["DeliveryPolicy"] if field.level > 1]
+# The fields of a policy that nodes of 0.8.0 do not know.
+_NEWER_FIELDS = [field for field in FIELDS["DeliveryPolicy"] if field.level > 8]
 
 
 def python_field(field: str) -> str:
@@ -200,27 +199,16 @@ def destination_to_pb(destination: Destination | str) -> pb.Destination:
 
 def ignored(sent: pb.Destination, stored: pb.Destination) -> list[str]:
     """Returns warnings about fields that are missing in what was stored, because the node is too
-    old to know them."""
-    # Nodes write these two fields themselves, so their lack says nothing about the node's version.
-    known = {*given(stored.http), "signing_secret_ends", "credentials_generation"}
-    fields = [f"http.{field}" for field in given(sent.http) if field not in known]
-    fields += [
-        f"http.{path}"
-        for path in levels(sent.http)
-        if path.rpartition(".")[0] in known and path not in levels(stored.http)
-    ]
-    fields += [
+    old to know them. New HTTP fields need none, as their guard makes such a node refuse them."""
+    fields = [
         f"policy.{field.name}"
         for field in _NEWER_FIELDS
         if field.proto in given(sent.policy) and field.proto not in given(stored.policy)
     ]
     fields += [
-        f'policy.needs["{part}"].{name}'
+        f'policy.needs["{part}"].host'
         for part, need in sorted(sent.policy.needs.items())
-        for name in ("choices", "default")
-        if part in stored.policy.needs
-        and getattr(need, name)
-        and not getattr(stored.policy.needs[part], name)
+        if need.host and part in stored.policy.needs and not stored.policy.needs[part].host
     ]
     return [
         f"destination.{field}: the node is too old to support this field, and ignored it; upgrade "
@@ -282,7 +270,7 @@ def _value_to_pb(path: str, field: Field, value: Any) -> Any:
     if field.kind == kinds.TEXTS and isinstance(value, str):  # each letter would become an entry
         raise InvalidArgument(path, "must be a list of strings, not a single string")
     if field.kind == kinds.CHOICE and value == field.default:
-        return ""  # unset, as older nodes may not know the field
+        return ""  # unset, as nodes store the default
     if field.kind == kinds.STATUSES:
         for status, outcome in value.items():
             if outcome not in field.choices:

@@ -12,10 +12,16 @@ from collections.abc import Callable, Iterable
 from itertools import groupby
 from typing import NamedTuple
 
-from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX, NodeTooOld
+from spillway.client.admin.calls import ATTEMPT_SECONDS_MAX
 from spillway.client.admin.convert import from_pb
 from spillway.client.admin.customer_sources import CustomerSourceCalls, for_each
-from spillway.client.errors import InvalidArgument, PermissionDenied, Unavailable, wrong_type
+from spillway.client.errors import (
+    InvalidArgument,
+    NodeTooOld,
+    PermissionDenied,
+    Unavailable,
+    wrong_type,
+)
 from spillway.client.model import Erasure, ErasurePage, ErasureState, ListedErasure
 from spillway.client.net.retry import Backoff
 from spillway.contract.hashing import is_name, where_stored

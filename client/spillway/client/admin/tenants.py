@@ -22,7 +22,6 @@ from spillway.client.admin.calls import (
     Calls,
     translated,
 )
-from spillway.client.admin.cluster import Cluster
 from spillway.client.admin.convert import (
     attempt_from_pb,
     count,
@@ -69,7 +68,6 @@ MAPPINGS_PER_CALL_MAX = 200  # nodes check one at a time, in a third of their ti
 SUBSCRIPTIONS_PER_CALL_MAX = 1500
 
 _Changed = pb.UpdateTenantsResponse | pb.PatchTenantsResponse
-DELETION_OPTIONS_LEVEL = 8  # the feature level from which a deletion can be tried, or can purge
 
 log = logging.getLogger("spillway.client.admin")
 
@@ -346,8 +344,6 @@ class TenantCalls(Calls):
         Raises InvalidArgument if a tenant has fields to drop or hash. With `delete_field_rules`,
         those rules are deleted, too, so its events can be delivered with the hidden fields. Tenants
         are deleted 1,000 at a time, and an error does not undo the earlier requests."""
-        if purge:
-            await self._require_deletion_options(timeout)
         deleted, removed = 0, texts("remove", remove)
         for chunk in _in_requests(names):
             request = pb.DeleteTenantsRequest(
@@ -370,7 +366,6 @@ class TenantCalls(Calls):
     ) -> list[ExposedBacklog]:
         """Returns the backlogs that `delete_tenants` would send to the destination's shared URL, or
         without their field rules."""
-        await self._require_deletion_options(timeout)
         found = []
         for chunk in _in_requests(names):
             request = pb.DeleteTenantsRequest(
@@ -383,12 +378,6 @@ class TenantCalls(Calls):
             response = await self._call(request, timeout)
             found += [from_pb(ExposedBacklog, backlog) for backlog in response.backlogs]
         return found
-
-    async def _require_deletion_options(self, timeout: float) -> None:
-        """An older node would ignore `purge` and a dry run, and simply delete the settings."""
-        await Cluster(self._router, self._channels)._require_level(
-            DELETION_OPTIONS_LEVEL, "deleting tenants safely", timeout
-        )
 
     async def get_tenant(
         self, destination: str, name: str, *, timeout: float = TIMEOUT_SECONDS

@@ -3,7 +3,7 @@ settlements, which are the outcomes of finished ones.
 
 Both collect here until a timer sends them as one request on the node's Lease stream. The results of
 the settlements come back on that stream, too. Only the first try of a settlement goes this way.
-`Settler` repeats it over an Ack stream, and also sends those for a node that is too old for this.
+`Settler` repeats it over an Ack stream.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ class DemandRequests:
 
     def __init__(self, stream: LeaseStream, settler: Settler) -> None:
         self.leases_on_demand = False  # whether the node has said that it leases on demand
-        self.takes_acks = False  # whether it has said that it accepts settlements on this stream
         self.announced = False  # whether the node has told of leases since the last demand
         self.gathered: list[Settlement] = []
         self._departures = Departures()
@@ -97,7 +96,7 @@ class DemandRequests:
         self._wait = inf
         self._departures.left(now)
         request = pb.LeaseRequest()
-        if self.gathered and self.takes_acks and len(self._unanswered) < UNANSWERED_MAX:
+        if self.gathered and self.leases_on_demand and len(self._unanswered) < UNANSWERED_MAX:
             gathered, self.gathered = self.gathered, []
             if (acks := self._settler.encode_for_lease_stream(gathered)) is not None:
                 self._unanswered.append(acks)

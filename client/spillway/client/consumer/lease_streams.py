@@ -325,8 +325,7 @@ class LeaseStream:
                 self.complete = True
                 return False
             self.heard_at = self._loop.time()
-            # An older node's first response has no interval, which resets it to 0.
-            if response.heartbeat_ms or response.on_demand:
+            if response.heartbeat_ms:
                 self._heartbeat_seconds = response.heartbeat_ms / 1000
             if not self.open:
                 self.opened()

@@ -45,7 +45,6 @@ log = logging.getLogger("spillway.client")
 RELEASE_SECONDS = 3.0
 # The rest of RELEASE_SECONDS allows for clocks that differ, and for requests on their way.
 LET_GO_SECONDS = 2.0
-ANSWER_SECONDS = 1.5  # how long a node has to confirm that it leases on demand
 UNREACHABLE_SECONDS = 5.0  # by then, a node that is down has lost its leaderships
 REOPEN_SECONDS = 1.0  # how long a stream that has just closed is given to open again
 GATHER_SECONDS_MAX = 0.1  # far below the shortest lease, which is not extended meanwhile
@@ -144,8 +143,6 @@ class OnDemandConsumer(Consumer):
         self._http_only = http_only
         self._zone = zone
         self._requests: dict[LeaseStream, DemandRequests] = {}  # for the present calls
-        # When each stream opened whose node has not yet confirmed that it leases on demand.
-        self._since: dict[LeaseStream, float] = {}
         # The bundle of each run that has yet to pass `_hand_out`. A bundle is empty once it has
         # been handed over.
         self._bundles: dict[LeasedRun, list[LeasedRun]] = {}
@@ -215,11 +212,9 @@ class OnDemandConsumer(Consumer):
 
     @property
     def wants_stand_in(self) -> bool:
-        """Whether an ordinary consumer must help out, because some node is too old to lease on
-        demand, or leads shards but cannot be reached from here."""
+        """Whether an ordinary consumer must help out, because some node leads shards but cannot be
+        reached from here."""
         now = self._loop.time()
-        if any(now - since > ANSWER_SECONDS for since in self._since.values()):
-            return True
         leaders = set(self._router.watch.current.leaders)
         return self.reachable and any(
             stream.node in leaders
@@ -250,8 +245,7 @@ class OnDemandConsumer(Consumer):
     def told(self, stream: LeaseStream, response: pb.LeaseResponse) -> None:
         requests = self._requests_of(stream)
         if response.on_demand:
-            requests.leases_on_demand, requests.takes_acks = True, response.takes_acks
-            self._since.pop(stream, None)
+            requests.leases_on_demand = True
         requests.rests(response.rest_ms / 1000, stream.heard_at)
         listener, node = self._listener, stream.node
         for unused in response.unused:
@@ -266,15 +260,9 @@ class OnDemandConsumer(Consumer):
             log.error("%s; subscribing again", error)
             stream.resubscribe()
 
-    def stream_opened(self, stream: LeaseStream) -> None:
-        if not self._leases_on_demand(stream):
-            self._since[stream] = self._loop.time()
-        super().stream_opened(stream)
-
     def stream_ended(self, stream: LeaseStream) -> None:
         if (requests := self._requests.pop(stream, None)) is not None:
             requests.end()
-        self._since.pop(stream, None)
         if self._streams.get(stream.node, stream) is stream:  # no other stream has replaced it
             self._listener.ended(stream.node)
         super().stream_ended(stream)

@@ -14,8 +14,6 @@ from spillway.client.files.field_keys import with_units
 from spillway.client.files.policy_defaults import DEFAULT_HTTP, DEFAULT_POLICY, filled
 from spillway.client.files.policy_file import OUTPUT_ONLY
 from spillway.client.model import Destination, Route, RouteTarget, Tenant
-from spillway.contract.http.guard import GUARD, SEALED_SECRETS, guard_reference
-from spillway.contract.http.secrets import SEALED
 
 
 def as_tables(
@@ -36,14 +34,6 @@ def destination_table(one: Destination) -> dict[str, Any]:
     table = {"name": one.name, **_table(one.policy, DEFAULT_POLICY)}
     if one.http is not None:
         table["http"] = _table(one.http, DEFAULT_HTTP)
-    return _guarded(table)
-
-
-def _guarded(table: dict[str, Any]) -> dict[str, Any]:
-    """Adds a marker to a table with sealed secrets, which makes older versions refuse the file.
-    They would otherwise send the sealed text as if it were the secret."""
-    if SEALED.search(str(table.get("http"))):
-        table["http"].setdefault("secrets", {})[GUARD] = guard_reference([SEALED_SECRETS])
     return table
 
 
@@ -51,7 +41,7 @@ def tenant_table(one: Tenant) -> dict[str, Any]:
     """Returns what a file must say so that `tenant apply` stores the same settings."""
     table = {"name": one.name, **_table(one, Tenant(one.name))}
     table.update(table.pop("policy", {}))
-    return _guarded(table)
+    return table
 
 
 def _route(route: Route) -> dict[str, Any]:

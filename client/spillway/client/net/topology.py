@@ -21,9 +21,17 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import grpc
-from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error, said
+from spillway.client.errors import (
+    InternalError,
+    NodeTooOld,
+    SpillwayError,
+    Unavailable,
+    from_rpc_error,
+    said,
+)
 from spillway.client.net.connection import Channels, Health
 from spillway.client.net.retry import Backoff, is_final
+from spillway.client.net.versions import VersionCheck
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.limits import SHARDS_MAX
 from spillway.contract.processes import node_of
@@ -135,6 +143,7 @@ class TopologyWatch:
 
     def __init__(self, seeds: Sequence[str], channels: Channels, health: Health) -> None:
         self.current = Topology()
+        self.versions = VersionCheck(channels)
         self._seeds = tuple(seeds)
         self._channels = channels
         self._health = health
@@ -173,7 +182,7 @@ class TopologyWatch:
 
     async def known(self, complete: bool = False) -> Topology:
         """Waits until a topology is known or, if `complete`, until every shard has a leader. Raises
-        PermissionDenied if nodes refuse this client."""
+        PermissionDenied if nodes refuse this client, and NodeTooOld."""
         while not (self.current.ready if complete else self.current.shard_count):
             if self._refused is not None:
                 raise self._refused
@@ -246,6 +255,9 @@ class TopologyWatch:
             try:
                 async with asyncio.timeout(FIRST_SECONDS_MAX) as first_response_timeout:
                     async for response in call:
+                        # Producers and consumers start from the topology, so this covers them.
+                        self.versions.heard(response.topology)
+                        await self.versions.require(address, FIRST_SECONDS_MAX)
                         if not self._heard(response.topology, address):
                             call.cancel()
                             reason = "the node belongs to another cluster"
@@ -266,7 +278,12 @@ class TopologyWatch:
             except TimeoutError:
                 call.cancel()
                 reason = "the node has not sent the topology"
+            except NodeTooOld as error:
+                call.cancel()
+                reason, self._refused = str(error), error
+                self._changed.set()
             except grpc.aio.AioRpcError as error:
+                call.cancel()  # The error may be that of the version check.
                 hint = self._channels.tls_hint(error)
                 reason = said(error) + hint
                 # Every node would refuse this client, so `known` should raise instead of waiting.

@@ -1652,8 +1652,8 @@ class Cluster:
 
     def checklist(self, *, timeout: float = TIMEOUT_SECONDS) -> dict[str, dict[str, str] | None]:
         """Returns for each node the items of the production checklist that it violates, each with a
-        sentence. A node has None if it does not respond or runs an older version, or if the token
-        may not read all destinations."""
+        sentence. A node has None if it does not respond, or if the token may not read all
+        destinations."""
         return self._loop.run(self._cluster.checklist(timeout=timeout))
 
     def feature_level(self, *, timeout: float = TIMEOUT_SECONDS) -> int:

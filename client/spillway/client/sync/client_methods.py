@@ -75,7 +75,7 @@ class ClientMethods(ABC):
 
     def wait_ready(self, timeout: float | None = None) -> Topology:
         """Waits until every shard has a leader. Raises Unavailable after `timeout` seconds,
-        PermissionDenied if a node rejects this client."""
+        PermissionDenied if a node rejects this client, and NodeTooOld."""
         return self.running().run(self._client.wait_ready(timeout))
 
     @property

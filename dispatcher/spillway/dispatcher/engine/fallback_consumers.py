@@ -1,10 +1,10 @@
 """Gets leases with one ordinary consumer for each destination, while leasing on demand does not
 work.
 
-Normally the dispatcher asks each node for leases as slots become free. That fails if some nodes are
-too old for it, or cannot be reached from here. The dispatcher then stops asking, and starts this
-fallback, which lists the destinations every few seconds and keeps a consumer for each. Each
-consumer has a stream to every node, so the fallback can serve a few thousand destinations at most.
+Normally the dispatcher asks each node for leases as slots become free. That fails if some nodes
+cannot be reached from here. The dispatcher then stops asking, and starts this fallback, which lists
+the destinations every few seconds and keeps a consumer for each. Each consumer has a stream to
+every node, so the fallback can serve a few thousand destinations at most.
 """
 
 from __future__ import annotations
@@ -57,10 +57,7 @@ class FallbackConsumers:
 
     def start(self) -> None:
         """Begins to lease."""
-        log.warning(
-            "some nodes are unreachable or too old for on-demand leasing; falling back to one "
-            "consumer per destination"
-        )
+        log.warning("some nodes are unreachable; falling back to one consumer per destination")
         self._task = asyncio.create_task(self._run(), name="fallback")
 
     def stop_soon(self) -> None:
@@ -91,7 +88,7 @@ class FallbackConsumers:
                     for name in consumers.keys() - set(names):
                         consumers.pop(name).cancel()
                     for name in names:
-                        # The leases of nodes before version 0.7.0 tell of no change.
+                        # A destination that cannot be sent to gets no lease that tells of a change.
                         if name in self._destinations.active:
                             self._destinations.refresh(name, etags[name])
                         if name not in consumers:

@@ -57,8 +57,7 @@ class CodeExchanger:
             await asyncio.sleep(POLL_SECONDS)
             if stopping():
                 return
-            # Errors are not logged. Older nodes lack this call, and unreachable ones are reported
-            # by the streams of leases.
+            # Errors are not logged, as the streams of leases report unreachable nodes.
             with suppress(SpillwayError):
                 await self.take()
 

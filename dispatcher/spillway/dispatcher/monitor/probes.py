@@ -17,8 +17,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Protocol
 
-from spillway.client.programs.servers import LIVE as LIVE  # programs of 0.4 import both from here
-from spillway.client.programs.servers import READY as READY
 from spillway.client.programs.servers import Probes
 from spillway.system.telemetry.scrape import Answer, Fields, PageServer
 

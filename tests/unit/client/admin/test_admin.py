@@ -17,7 +17,6 @@ from spillway.client import (
     Batch,
     Certificates,
     Client,
-    Cluster,
     Conflict,
     DeliveryPolicy,
     Destination,
@@ -42,7 +41,6 @@ from spillway.client import (
     Route,
     RouteNotFound,
     RouteTarget,
-    SpillwayError,
     StallCause,
     Subscription,
     TenantPolicy,
@@ -191,21 +189,6 @@ async def test_destinations_are_read_a_hundred_at_a_time() -> None:
         found = await client.admin.get_destinations([*names[:60], "none", *names[60:], "d000"])
         assert sorted(found) == names and found["d007"] == Destination("d007")
         assert len(broker.admin.calls) == 2
-
-
-def test_what_an_older_node_leaves_out_is_warned_of() -> None:
-    """The answer of an older node lacks the fields that it does not know. Each of them gives a
-    warning."""
-    from spillway.client.admin.convert import destination_to_pb, ignored
-
-    sent, stored = destination_to_pb(FULL), destination_to_pb(FULL)
-    assert ignored(sent, stored) == []
-    stored.http.ClearField("statuses")
-    stored.http.ClearField("content_type")
-    assert [warning.partition(":")[0] for warning in ignored(sent, stored)] == [
-        "destination.http.statuses",
-        "destination.http.content_type",
-    ]
 
 
 LATER_HTTP = [field for field in HTTP_FIELDS["HttpTarget"] if field.level > 4]
@@ -776,24 +759,6 @@ async def test_nodes_that_know_no_scrubs_give_no_lease() -> None:
     async with serving(2) as (_, client):
         response = await client.admin.record_scrub(archives_pb2.RecordScrubRequest(), 10)
         assert response == archives_pb2.RecordScrubResponse()
-
-
-async def test_a_node_that_would_delete_in_a_dry_run_is_not_asked(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """The error says that the nodes are too old, as it does for a call that they do not know."""
-
-    async def feature_level(self: Cluster, *, timeout: float) -> int:
-        return 7
-
-    monkeypatch.setattr(Cluster, "feature_level", feature_level)
-    async with serving() as (_, client):
-        for call in (
-            client.admin.exposed_backlogs("d", ["acme"]),
-            client.admin.delete_tenants("d", ["acme"], purge=True),
-        ):
-            with pytest.raises(SpillwayError, match="too old for deleting tenants"):
-                await call
 
 
 def test_a_call_has_no_more_secrets_than_a_node_can_seal_in_time() -> None:

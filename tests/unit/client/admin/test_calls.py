@@ -11,6 +11,8 @@ from spillway.client import Topology
 from spillway.client.admin.tenants import TenantCalls
 from spillway.client.net import topology
 from spillway.client.net.connection import Health
+from spillway.contract.version import VERSION
+from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1.history_pb2 import ListAttemptsResponse, RecordAttemptsRequest
 
 
@@ -22,6 +24,7 @@ class Caller:
         self.down = ""
         channels, health = SimpleNamespace(get=lambda address, kind: address), Health(lambda: 0.0)
         watch = topology.TopologyWatch(["n0:1"], channels, health)
+        watch.versions.heard(pb.Topology(version=VERSION))
         nodes = {f"n{i}": f"n{i}:1" for i in range(processes)}
         self.topology = watch.current = Topology("x", processes, nodes, tuple(nodes))
         self.admin = TenantCalls(topology.Router(watch, health), channels, self._stub)

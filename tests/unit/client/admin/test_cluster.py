@@ -8,7 +8,7 @@ from typing import Any
 import grpc
 import pytest
 from spillway.cli.commands import cluster as commands
-from spillway.client import NodeState, Unavailable
+from spillway.client import Unavailable
 from spillway.client.admin.cluster import groups_at_risk_without, status_from_pb
 from spillway.client.errors import InternalError
 from spillway.v1 import cluster_service_pb2 as pb
@@ -70,13 +70,6 @@ async def test_what_is_unavailable_is_said_rather_than_who_is_older() -> None:
                 await client.cluster.drain("n1", timeout=timeout)
             timeout *= 2
         assert "first upgrade every node" in str(refused.value)
-
-
-def test_what_nodes_from_before_feature_levels_say() -> None:
-    """If nodes report no feature level, the cluster is at the first one."""
-    found = status_from_pb(pb.GetClusterStatusResponse(nodes=[pb.NodeReport(node=pb.Node(id="a"))]))
-    assert found.feature_level == 1
-    assert (found.nodes[0].feature_max, found.nodes[0].state) == (0, NodeState.UNSPECIFIED)
 
 
 async def test_a_drain_is_not_over_while_nobody_says_where_replicas_are(
@@ -151,7 +144,6 @@ def group(
         ("no leader", [group(2, "abc", {"a": 0, "b": 0, "c": 0}, leader="")], (2,)),
         ("a group of others", [group(1, "bcd", {"b": 0})], ()),
         ("one or two voters never can", [group(1, "a", {"a": 0}), group(2, "ab", {"a": 0})], ()),
-        ("told by older nodes", [group(1, "abc", {"a": 0, "b": "", "c": ""})], ()),
     ],
 )
 def test_who_can_do_without_a_node(

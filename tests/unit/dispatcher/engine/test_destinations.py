@@ -69,14 +69,11 @@ class SlowReads(FakeBroker):
         return await super().target(destination)
 
 
-@pytest.mark.parametrize(
-    "how", ["on demand", "from an old node", "on a standing demand", "in the fallback"]
-)
+@pytest.mark.parametrize("how", ["on demand", "on a standing demand", "in the fallback"])
 async def test_an_event_waits_until_the_changed_destination_is_read(receiver, how):  # noqa: F811
-    """Only in the first two cases does the node announce the event, and with it the change."""
+    """Only in the first case does the node announce the event, and with it the change."""
     first = target(receiver, "a")
     broker = SlowReads(first)
-    broker.old = how == "from an old node"
     async with dispatching(broker):
         await spin(lambda: broker.leases is not None)
         broker.leases.wants_stand_in = how == "in the fallback"
@@ -110,7 +107,7 @@ async def test_a_lease_is_not_sent_to_the_old_url_if_the_new_target_cannot_be_us
     assert broker.settlements[1] == ("t", "release") and receiver.bodies("/a") == [b"before"]
 
 
-async def test_the_fallback_finds_a_change_that_the_leases_of_old_nodes_do_not_name(
+async def test_the_fallback_finds_a_change_that_no_lease_names(
     receiver,  # noqa: F811
     monkeypatch,
 ):

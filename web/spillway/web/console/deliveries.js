@@ -132,8 +132,7 @@ export function Deliveries({ tenant, destination, user, titles = {}, reasons = t
         <a href=${linkOf(one)}>${name(one.event_name || one.message_id)}</a>
         ${one.event_name && html`<div class="muted small">${visible(one.message_id)}</div>`}`,
         Time: (one) => html`<time datetime=${one.time}>${localTime(one.time)}</time>`,
-        // Nodes before 0.8.0 list the other endpoints anyway.
-        ...((destination === undefined || deliveries.some(endpointOf)) && {
+        ...(destination === undefined && {
           Destination: (one) => titleOf(one.destination) + endpointOf(one),
         }),
         ...(user === undefined && {

@@ -134,7 +134,7 @@ export function resultOf(attempt) {
   }
 }
 
-/** Loaders before 0.8.0 report only one number, in which rejected events count as loaded. */
+/** Syncs that were stored before 0.8.0 have only one number, in which rejected events count as loaded. */
 const countOf = (field) => (attempt) =>
   attempt.sync
     ? number(totalOf([attempt])[field])

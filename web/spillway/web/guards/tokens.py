@@ -35,8 +35,7 @@ class _TokenFacts(NamedTuple):
 
     valid_until: float
     target: WriteTarget | None
-    # Its rate limit; 0 if it has none, and None if the node is too old to say.
-    per_second: int | None
+    per_second: int  # its rate limit; 0 if it has none
     name: str
     # These two are empty for other kinds of token. If a link covers several sources of a customer,
     # each of which is a tenant, this is the first.
@@ -80,7 +79,7 @@ class Tokens:
 
     def knows_rate_limit(self, token: str) -> bool:
         """Returns whether a node has said which rate limit a token has, if any."""
-        return token in self._known and self._known[token].per_second is not None
+        return token in self._known
 
     def has_rate_limit(self, token: str) -> bool:
         """Returns whether a token is known to have a rate limit."""
@@ -99,16 +98,13 @@ class Tokens:
             )
             scopes = caller.scopes or caller.unenforced_scopes
             target = _target_of_scopes(scopes) if scopes else _target_named_by(token)
-            per_second = (
-                caller.messages_per_second if caller.HasField("messages_per_second") else None
-            )
             valid_until = time.monotonic() + min(VALID_SECONDS, seconds_left(caller))
             self._known.put(
                 token,
                 _TokenFacts(
                     valid_until,
                     target,
-                    per_second,
+                    caller.messages_per_second,
                     caller.name,
                     caller.link_customer or caller.link_tenant,
                     caller.write_key_tenant,

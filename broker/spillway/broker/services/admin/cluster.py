@@ -30,6 +30,7 @@ from spillway.broker.services.diagnosis.cluster_status import cluster_status
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.status import guard
+from spillway.contract.version import VERSION
 from spillway.system.backup import META_GROUP
 from spillway.v1 import cluster_service_pb2 as pb
 from spillway.v1 import cluster_service_pb2_grpc
@@ -112,6 +113,8 @@ class TopologyView:
             # Clients ignore a topology with another cluster's id. By the former ids, running
             # clients accept a cluster that was restored from a backup.
             former_ids=identity.former if identity else (),
+            # Without it, clients make a further call to find out whether the node is too old.
+            version=VERSION,
         )
         # Until all members are known, the topology has only the cluster's identity.
         if not members.complete:

@@ -129,7 +129,7 @@ def _of_nodes(nodes: Mapping[str, Mapping[str, str] | None]) -> _Found:
             yield (
                 "unchecked",
                 node,
-                "the node did not report its settings; it is down or runs an older version, or "
+                "the node did not report its settings; it is down, or "
                 "your token lacks the scope read '*'",
             )
         else:

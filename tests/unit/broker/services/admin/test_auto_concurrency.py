@@ -10,7 +10,7 @@ from spillway.broker.core.directory.items import decode_item, encode_item
 from spillway.broker.services.admin.convert.destination import destination_proto, parse_destination
 from spillway.broker.services.admin.convert.differences import differences
 from spillway.client import Destination, HttpTarget, InvalidArgument
-from spillway.client.admin.convert import destination_from_pb, destination_to_pb, ignored
+from spillway.client.admin.convert import destination_from_pb, destination_to_pb
 from spillway.client.files.policy_export import as_tables
 from spillway.client.files.policy_file import _http
 from spillway.contract.limits import CONCURRENCY, CONCURRENCY_MAX
@@ -64,13 +64,3 @@ def test_other_words_are_refused() -> None:
         _http("http", {"url": "https://h/", "concurrency_max": "many"})
     with pytest.raises(Refusal, match='or "auto"'):
         parse(b'{"concurrency_max": "many"}', pb.HttpTarget())
-
-
-def test_a_node_that_drops_it_is_warned_of() -> None:
-    """A node before 0.5.0 stores the default instead, and the caller is told."""
-    sent = destination_to_pb(AUTO)
-    [warning] = ignored(
-        sent,
-        pb.Destination(name="d", http=pb.HttpTarget(url="https://h/", concurrency_max=CONCURRENCY)),
-    )
-    assert "concurrency_auto: the node is too old" in warning

@@ -281,14 +281,13 @@ async def test_a_value_that_is_no_choice_is_warned_of(world, value, warning):
 
 
 def test_what_an_older_node_drops_of_a_declaration_is_warned_of():
-    older = pb.Destination(name="d", policy={"needs": NEEDS}, http=HTTP)
-    sent = pb.Destination(name="d", policy=DESCRIBED, http=HTTP)
-    assert [text.partition(":")[0].rpartition(".")[2] for text in ignored(sent, older)] == [
-        "category",
-        "sends",
-        "choices",
-        "default",
-    ]
+    older, sent = (
+        pb.Destination(name="d", policy={"needs": {"values.region": {"host": host}}})
+        for host in (False, True)
+    )
+    [warning] = ignored(sent, older)
+    assert warning.startswith('destination.policy.needs["values.region"].host: the node is too old')
+    assert ignored(sent, sent) == []
 
 
 def test_changes_of_choices_and_of_sentences_with_commas_are_found():

@@ -223,21 +223,15 @@ export const enable = (subject) => ({
   did: () => "The tenant is enabled.",
 });
 
-/** From this feature level on, all nodes know the dry run of a deletion. Older ones would delete the settings instead. */
-const DELETION_LEVEL = 8;
-
 export const remove = (subject) => ({
   label: "Delete settings",
   final: true,
   allowed: viewer.access.may("admin", { destination: subject.destination }),
   method: "DeleteTenants",
   async load(_, options) {
-    const [status, { tenant }] = await Promise.all([
-      call("GetNodeStatus", {}, options),
-      call("GetTenant", subject, options),
-    ]);
+    const { tenant } = await call("GetTenant", subject, options);
     const rules = Object.keys(LISTS).flatMap((list) => tenant?.http?.[list] ?? []);
-    return { upgraded: status.feature_level >= DELETION_LEVEL, rules };
+    return { rules };
   },
   fields: (_, { rules }) => [
     {
@@ -265,12 +259,9 @@ export const remove = (subject) => ({
     purge: values.purge === "true",
     delete_field_rules: values.delete_field_rules === "true",
   }),
-  async check(form, options) {
-    return form.known.upgraded ? dryRun.call(this, form, options) : {};
-  },
+  check: dryRun,
   ready: (_, answer) => answer.tenants > 0,
-  says({ known }, answer) {
-    if (!known.upgraded) return "Until all nodes are upgraded, use the command line for this.";
+  says(_, answer) {
     if (!answer.tenants) return "This tenant has no settings here.";
     const purged =
       answer.purged_messages > 0

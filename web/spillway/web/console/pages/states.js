@@ -114,7 +114,6 @@ export function stateOfUse(use) {
     return ["warn", "paused", use.paused ? "by an operator" : "with the whole destination"];
   if (use.disabled && !use.disconnected) return ["warn", "disabled", use.disabled_reason];
   if (off) return ["", "not subscribed"];
-  if (use.url_per_tenant && !use.has_own_url) return ["warn", "no URL"]; // nodes before 0.6 do not list it as missing
   if (use.warehouse && use.last_attempt?.failed) return ["warn", "last sync failed"];
   if (lastFailed(use)) return ["warn", lastFailed(use)];
   return use.dead_letters > 0 ? ["warn", "has dead letters"] : ["good", "up to date"];

@@ -183,7 +183,7 @@ function Tenant({ subject, access }) {
   const warning = lack
     ? sentence(visible(`${lack[1]}: ${lack[2].replace("missing:", "it lacks")}`))
     : skipped && `All its events are skipped: ${visible(skipped)}`;
-  const replays = use?.keeps_delivered ?? Boolean(described.error); // a cluster before 0.5 does not say
+  const replays = use?.keeps_delivered ?? Boolean(described.error); // if it is unknown, the node decides
   const unknown =
     use &&
     use.messages === "0" &&

@@ -17,7 +17,7 @@ export const toolOf = (use) => name(use.setup?.title || use.destination);
 /** Names the entry itself, which may be a further endpoint. */
 export const titleOf = (customer, use) => toolOf(use) + visible(use.tenant.slice(customer.length));
 
-/** Takes the Failure that says why the tracking plan holds a queue. Nodes before 0.8.0 may give none. */
+/** Takes the Failure that says why the tracking plan holds a queue. */
 const held = (hold) => [
   "warn",
   "events held",
