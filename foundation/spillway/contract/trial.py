@@ -3,8 +3,7 @@ and sample payload, and how programs recognize them.
 
 A test event is exempt from tracking plans and from a tenant's choice of events. Any producer can
 set its key and its header, so the node that takes such a message from a producer adds
-PRODUCER_HEADER. Marking the real test events instead would not work during an upgrade, because
-nodes before 0.8.0 would not mark theirs.
+PRODUCER_HEADER.
 """
 
 import re

@@ -144,9 +144,6 @@ class Tenancy(NamedTuple):
     requests_auto: bool = False
     # Whether tracking plans apply here, and some tenant of the cluster has had one.
     plans: bool = False
-    # Whether tenants' own URLs need the destination's guard; see
-    # `runtime.destinations.field_rules`.
-    guarded: bool = False
 
 
 # The tenancy of a destination whose tenants have no settings, and share its URL.

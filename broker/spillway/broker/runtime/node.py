@@ -216,7 +216,6 @@ class Node:
             rounds,
             self.expansion_job,
             meta.ttl_destinations,
-            lambda: self.on_demand.has_old_dispatchers(),
             lambda: self.disk_share.spare_of_replica,
             lambda name, size: self.retained_room.bytes_max(name, size),
             unscheduled,

@@ -54,7 +54,7 @@ from spillway.client.policy import NackPolicy
 from spillway.contract import policy as kinds
 from spillway.contract.http.customers import ECHO
 from spillway.contract.http.fields import FIELDS as HTTP_FIELDS
-from spillway.contract.http.guard import GUARDS, add_guard, needs
+from spillway.contract.http.guard import GUARDS, add_guard, new_fields
 from spillway.contract.policy import COUNT_MAX, Field, given, put
 from spillway.contract.reasons import is_throttling
 from spillway.v1 import admin_service_pb2 as pb
@@ -255,7 +255,7 @@ def _fields_to_pb(path: str, kind: str, values: Any, out: Any) -> None:
                 ) from None
     if kind in ("HttpTarget", "Endpoint"):
         # The guard makes older versions refuse a target whose newer fields they would ignore.
-        add_guard(out, needs(out))
+        add_guard(out, new_fields(out))
 
 
 def _value_to_pb(path: str, field: Field, value: Any) -> Any:

@@ -6,11 +6,6 @@ settings of the operator and of the customer. `set_by_customer` lists the custom
 names such as `url`, `oauth2` or `headers.x-account`. At a URL that the operator chose, requests
 carry the operator's credentials, so the customer may add parts there but never replace one.
 `conflicting_parts` has that rule.
-
-Older programs do not know `set_by_customer`. An older dispatcher would send the destination's
-credentials to a customer's URL, so such an endpoint is stored and leased with an entry from
-`guard.py`. An older client would leave the list out of exports. So responses repeat it in `secrets`
-under the name ECHO, which such a client preserves, and nodes restore it from there.
 """
 
 from __future__ import annotations
@@ -29,7 +24,8 @@ from spillway.contract.http.settings_types import EndpointLike, HttpSettings, Ta
 
 URL, TLS = "url", "tls"
 PARTS = (URL, *AUTHENTICATION, TLS)  # Each header, value and field rule is a part, too.
-ECHO = "(set_by_customer)"  # not a valid name, so older nodes refuse it
+# Nodes up to 0.8.0 repeat `set_by_customer` in `secrets` under this name, so exports may have it.
+ECHO = "(set_by_customer)"
 _URL_WITH_USER = re.compile(r"\w+://[^/?#]*@")
 _AUTHORIZATION = "authorization"
 _AUTHORIZATION_ENTRY = re.compile(r"""[{,]\s*["']authorization["']\s*:""", re.IGNORECASE)

@@ -11,7 +11,6 @@ from spillway.client.admin.convert import endpoint_from_pb
 from spillway.contract.http.inheritance import effective
 from spillway.dispatcher.http.delivery import HttpChannel
 from spillway.dispatcher.http.result import Result
-from spillway.dispatcher.http.secrets import values_of
 from spillway.dispatcher.http.tenant_senders import Shared
 from spillway.dispatcher.ports import Clocks, Target
 from spillway.dispatcher.preview.previews import preview
@@ -235,12 +234,3 @@ async def test_a_preview_has_the_credentials_that_the_tenant_gets(withheld, own,
         headers,
         left_out,
     )
-
-
-def test_a_dispatcher_that_ignores_the_mark_cannot_use_the_endpoint():
-    """It takes the guard for a reference, which it cannot read."""
-    leased = Endpoint.FromString(guarded(Endpoint(url=OWN, set_by_customer=["url"])))
-    with pytest.raises(
-        ValueError, match="UPGRADE_THE_DISPATCHER_FOR_PARTS_OF_A_CUSTOMER is missing"
-    ):
-        values_of(leased.secrets, None)

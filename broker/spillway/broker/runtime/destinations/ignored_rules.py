@@ -6,19 +6,15 @@ from __future__ import annotations
 from functools import lru_cache
 
 from spillway.broker.core.directory import Destination
-from spillway.broker.runtime.destinations.field_rules import GUARD_NAME, is_guarded
-from spillway.broker.runtime.destinations.plan_leases import PLAN_GUARD
 from spillway.broker.runtime.destinations.warehouses import warehouse_of
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
 PLAN_IGNORED = (
-    "the tenant has a tracking plan, which this consumer cannot apply; deliver with a dispatcher "
-    "of 0.7.0 or newer"
+    "the tenant has a tracking plan, which this consumer cannot apply; deliver with a dispatcher"
 )
 RULES_IGNORED = (
-    "fields must be dropped or hashed, which this consumer cannot do; deliver with a dispatcher of "
-    "0.7.0 or newer"
+    "fields must be dropped or hashed, which this consumer cannot do; deliver with a dispatcher"
 )
 
 
@@ -27,13 +23,10 @@ def reason_to_withhold(destination: Destination | None, endpoint: bytes) -> str:
     `endpoint` is the tenant's, serialized."""
     if destination is None or destination.http is None:
         return ""
-    # Plans and field rules always come with the guard, so settings without it need no parsing.
-    if GUARD_NAME not in endpoint and not is_guarded(destination):
-        return ""
     if warehouse_of(destination):
         return ""  # The loader reads both itself.
 
-    if endpoint.endswith(PLAN_GUARD):
+    if Endpoint.FromString(endpoint).plan_digest:
         return PLAN_IGNORED
     return RULES_IGNORED if hides_fields(destination, endpoint) else ""
 

@@ -24,7 +24,6 @@ class DemandStream:
         sink: LeaseBuffer,
         session: str,
         wants: Callable[[Destination], bool],
-        old_dispatcher: bool = False,
         zone: str = "",
     ) -> None:
         """
@@ -32,12 +31,9 @@ class DemandStream:
             sink: where its leases go. Its consumer has the settings for them.
             session: the consumer's session id, which is the same at every node.
             wants: whether it leases from a destination.
-            old_dispatcher: whether the dispatcher is too old to know the tags of uids.
             zone: where the consumer runs, if it has said so.
         """
         self.sink = sink
-        # While such a stream is open, `replica.records` gives no shard its first tag of uids.
-        self.old_dispatcher = old_dispatcher
         self.wants = wants
         # `StreamOrder` pairs processes with dispatchers by their zones and sessions.
         self.zone = zone

@@ -159,13 +159,6 @@ class OnDemand:
         stream = self._streams.get(sink)
         return stream is not None and stream.asked * MINOR_PART >= self._asked_most
 
-    def has_old_dispatchers(self) -> bool:
-        """Returns whether a dispatcher is connected that knows no tags of uids.
-
-        While one is, `replica.records` gives no shard its first tag.
-        """
-        return any(stream.old_dispatcher for stream in self._streams.values())
-
     # Streams
 
     def add(self, stream: DemandStream) -> None:
@@ -377,8 +370,8 @@ class OnDemand:
 
     def sweep(self, now_ms: int) -> None:
         """Forgets destinations without work, and repeats the announcements that no stream has
-        responded to: clients up to version 0.5 can lose count, and the destination would wait for
-        ever. Call it now and then."""
+        responded to: if a consumer has lost count, the destination would wait for ever. Call it
+        now and then."""
         # This also pairs the process with dispatchers anew if leaders have changed.
         self._order.sweep(lambda name: self._destination(name.decode()) is not None)
         self.pickups.sweep(now_ms)

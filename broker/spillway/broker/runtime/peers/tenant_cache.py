@@ -45,7 +45,7 @@ from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.core.tenant_settings import UNSET, SettingsSource, Tenancy, TenantSettings
 from spillway.broker.errors import Unavailable
-from spillway.broker.runtime.destinations.field_rules import with_guard, with_rules_of
+from spillway.broker.runtime.destinations.field_rules import with_rules_of
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.links import Links
 from spillway.broker.runtime.peers.members import Members
@@ -260,8 +260,6 @@ class TenantCache(SettingsSource):
         """Returns a tenant's settings, or None while they are being fetched. An additional endpoint
         inherits from its tenant, so it needs the settings of both."""
         settings = self._own(subject)
-        if settings and settings.has_url and self.tenancy(destination_of(subject)).guarded:
-            settings = with_guard(settings)
         if settings is None or not may_be_endpoint(subject):
             return settings
         destination = destination_of(subject)

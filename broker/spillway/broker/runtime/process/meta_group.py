@@ -47,7 +47,6 @@ from spillway.broker.errors import (
     Unauthenticated,
     Unavailable,
 )
-from spillway.broker.runtime.destinations.field_rules import is_guarded
 from spillway.broker.runtime.destinations.warehouses import warehouse_of
 from spillway.cluster.machine import Role
 from spillway.cluster.state_store import GroupRows
@@ -159,11 +158,10 @@ class MetaRuntime:
                 definition.http.concurrency_max or CONCURRENCY,
                 definition.http.concurrency_auto,
                 plans,
-                guarded=is_guarded(definition),
             )
         if not (definition.traits or plans):
             return UNIFORM
-        return Tenancy(definition.traits, plans=plans, guarded=is_guarded(definition))
+        return Tenancy(definition.traits, plans=plans)
 
     def revision_of(self, destination: DestinationName) -> int:
         """Returns the revision of a destination; 0 if it is not known here.

@@ -127,8 +127,7 @@ class PendingGrants(EntrySource):
                 self._scheduler.add(pick.queue)
 
     def _would_ignore(self, pick: Pick, queue: Queue) -> str:
-        """Returns a reason if a consumer would not learn of a tracking plan or of field rules.
-        Dispatchers before 0.4 are such, and look like any other consumer."""
+        """Returns a reason if a consumer would not learn of a tracking plan or of field rules."""
         sink = pick.consumer.sink
         if not isinstance(sink, LeaseBuffer) or sink.endpoints:
             return ""

@@ -36,8 +36,6 @@ class ProcessParts:
     expansions: Expansions
     ttl_destinations: Callable[[], Iterable[DestinationName]]
     """Returns the destinations whose policy gives messages a time to live."""
-    old_dispatchers: Callable[[], bool]
-    """Returns whether a connected dispatcher is too old to know the tags of uids."""
     disk_spare: Callable[[], int]
     """Returns the free bytes of the disk, divided by the number of replicas on it."""
     retained_bytes_max: Callable[[DestinationName, int], int]

@@ -121,18 +121,12 @@ class PendingRecords(EntrySource):
         return True
 
     def _begin_uid_tags(self, proposal: Proposal) -> None:
-        """Gives the shard the tag that tells its uids from those of any other cluster.
-
-        An old dispatcher would send a message without the tag, and its successor would retry it
-        with the tag. The receiver would not recognise the duplicate, so the tag is not set while an
-        old dispatcher is connected.
-        """
+        """Gives the shard the tag that tells its uids from those of any other cluster."""
         context = self._context
-        if not self._process.old_dispatchers():
-            # The cluster's id cannot serve: a new cluster takes messages before it has one.
-            place = f"{context.config.cluster} {context.config.node_id}"
-            moment = f"{proposal.entry.now_ms} {context.clock.monotonic()}"
-            proposal.notes().uid_tag = tag_from(f"{place} {moment}")
+        # The cluster's id cannot serve: a new cluster takes messages before it has one.
+        place = f"{context.config.cluster} {context.config.node_id}"
+        moment = f"{proposal.entry.now_ms} {context.clock.monotonic()}"
+        proposal.notes().uid_tag = tag_from(f"{place} {moment}")
 
     def applied(self, entry: HeadsEntry, effects: Effects) -> None:
         batches = self.in_flight

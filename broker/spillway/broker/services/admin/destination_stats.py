@@ -162,8 +162,6 @@ class DestinationStatsHandler:
 
         if oldest:
             stats.oldest_enqueue_time.FromMilliseconds(oldest)
-        # Replays before 0.7.0 take all events before the floor to be archived. Without one they
-        # use `oldest`, which may be too late, and so they could miss events.
         if floor:
             stats.enqueue_floor_time.FromMilliseconds(floor)
         # `spillway check` reports skipped copies and long-stuck queues only if it gets these two

@@ -152,11 +152,11 @@ class OAuthFlow:
             # account's name comes with the tokens.
             if present.HasField("oauth2") or oauth.account_from.startswith(TOKEN):
                 raise Unavailable(
-                    "no dispatcher of version 0.7.0 or newer redeemed the authorization code, so "
+                    "no dispatcher redeemed the authorization code, so "
                     "the credentials are unchanged; start a dispatcher"
                 )
-            # There are no credentials to lose, and a dispatcher of any version redeems a stored
-            # code with the tenant's next request.
+            # There are no credentials to lose, and a dispatcher redeems a stored code with the
+            # tenant's next request.
             grant = await self._adopt(
                 request,
                 new_credentials.code_grant,

@@ -140,9 +140,8 @@ class TenantChanges:
         paths = parse_mask(request.update_mask)
         check_size("remove", len(request.remove), PATHS_MAX, "entries")
         check_names([tenant.name for tenant in tenants], ".name")
-        # Older clients drop the field `set_by_customer` when they write back what they have read.
-        # So reads repeat it in `secrets`, under the key ECHO. Restore it from there, or what a
-        # customer has set would pass for an operator's.
+        # A file that an early client has exported has `set_by_customer` only in `secrets`. Restore
+        # it from there, or what a customer has set would pass for an operator's.
         for http in (tenant.http for tenant in tenants if ECHO in tenant.http.secrets):
             echoed = http.secrets.pop(ECHO).split()
             http.set_by_customer[:] = http.set_by_customer or echoed

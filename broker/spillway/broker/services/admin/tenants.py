@@ -37,8 +37,7 @@ from spillway.broker.services.rpc.pages import (
 )
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.contract.hashing import shard_of_tenant
-from spillway.contract.http.customers import ECHO
-from spillway.contract.http.guard import add_guard, guarded_fields
+from spillway.contract.http.guard import add_guard, new_fields
 from spillway.v1 import admin_service_pb2 as pb
 
 
@@ -109,13 +108,9 @@ class TenantHandlers:
         tenant = tenant_proto(name, settings)
         # Without these, a replay from an archive would take the patterns for plain names of events.
         add_patterns(tenant, settings)
-        # An older client drops `set_by_customer` when it writes a tenant back, and the customer's
-        # parts would pass for an operator's. It does keep `secrets`, so the list is repeated there.
-        if tenant.http.set_by_customer:
-            tenant.http.secrets[ECHO] = " ".join(tenant.http.set_by_customer)
         # The guard is an entry of `secrets` that names newer fields. By it, nodes notice when an
         # older client writes this back without fields that it does not know.
-        add_guard(tenant.http, guarded_fields(tenant.http))
+        add_guard(tenant.http, new_fields(tenant.http))
         # A client sends this back with a patch. `changed_tenant` accepts a patch without one,
         # even if it undoes a concurrent change.
         tenant.etag = etag_of(settings)

@@ -36,8 +36,9 @@ from spillway.broker.core.queue_names import (
 from spillway.broker.core.rows import decode_settings
 from spillway.broker.core.shard.counts import HOUR_MS, PARTS
 from spillway.broker.core.shard.effects import DISCARDED
+from spillway.broker.core.tenant_settings import FIELD_RULES
 from spillway.broker.runtime.cpu.spare_time import SCAN_PAGE
-from spillway.broker.runtime.destinations.field_rules import GUARD_NAME, is_guarded
+from spillway.broker.runtime.destinations.ignored_rules import hides_fields
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.diagnosis.field_samples import sources_of
 from spillway.broker.services.diagnosis.rule_warnings import (
@@ -186,10 +187,15 @@ class SuspectSearch:
                     if WILDCARD.encode() in row:
                         found += self._with_wildcards(subject, row)
                         yield
-                    if GUARD_NAME in row:
+                    if self._may_have_rules(subject):
                         yield from self._with_wrong_rules(subject, row, found)
                 self._add(found)
                 yield
+
+    def _may_have_rules(self, subject: Subject) -> bool:
+        """Returns whether some tenant of a subject's destination has had field rules."""
+        destination = self._directory.destinations.get(destination_of(subject).decode())
+        return destination is not None and bool(destination.traits & FIELD_RULES)
 
     def _with_wrong_rules(
         self, subject: Subject, row: bytes, found: list[pb.SettingWarning]
@@ -222,7 +228,7 @@ class SuspectSearch:
         tenants = self._fields.tenants()[-SAMPLED_TENANTS_MAX:]
         for destination in list(self._directory.destinations.values()):
             yield
-            if not (is_guarded(destination) and self._fits(destination.name)):
+            if not (hides_fields(destination, b"") and self._fits(destination.name)):
                 continue
             shared = rules_in(target_of(destination))
             all_rules = FieldRules(shared, [])

@@ -165,9 +165,6 @@ class MetaLeader:
         try:
             await call
         except grpc.aio.AioRpcError as error:
-            # A leader of an older release ignores `allow_missing`, and reports no index.
-            if error.code() is grpc.StatusCode.NOT_FOUND:
-                return
             raise Unavailable(
                 f"the meta group's leader does not respond: {error.details()}"
             ) from None

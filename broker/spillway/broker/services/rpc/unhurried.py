@@ -10,8 +10,7 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import Any
 
-# Marks a call between nodes. Nodes of version 0.5 have no admission, and read the value as a limit
-# in messages per second.
+# Marks a call between nodes. The value has no meaning.
 METADATA = ("spillway-unhurried", "100")
 
 UNHURRIED: ContextVar[bool] = ContextVar("spillway_unhurried", default=False)

@@ -297,15 +297,13 @@ class ConsumerRegistry:
             if proxy.wants_hints:
                 self._granter.hints.add(consumer, proxy.dry_here, self._context.now_ms())
         elif subscribe.on_demand:
-            # The client sends no demand until it has this frame. Without it, it takes this node for
-            # an old one, and falls back to leasing by credit.
+            # The client sends no demand until it has this frame.
             buffer.push_frame(_ON_DEMAND)
             self._on_demand.add(
                 DemandStream(
                     buffer,
                     subscribe.session,
                     _wanted(patterns, subscribe.http_only, permissions, admin),
-                    old_dispatcher=subscribe.http_only and not subscribe.uid_tags,
                     zone=subscribe.zone,
                 )
             )

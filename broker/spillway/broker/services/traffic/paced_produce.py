@@ -50,7 +50,6 @@ async def take_in_slices(
         for i, result in zip(positions, call.results, strict=True):
             whole.results[i] = result
         for i, code, field, why in call.errors:
-            # Go's client of 0.5.0 waits for a full disk only if the refusal blames no field.
             whole.fail(positions[i], code, field and moved(field, "records", positions[i]), why)
             if code in TRANSIENT_CODES and not request.producer:
                 blocked.setdefault(queue_of(request.views[positions[i]]), (code, behind(why)))

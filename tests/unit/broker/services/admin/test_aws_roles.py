@@ -9,7 +9,6 @@ from spillway.broker.core import directory as d
 from spillway.broker.core import features
 from spillway.broker.core.directory.items import FORMER_IDS_MAX
 from spillway.broker.services.admin.convert.aws_roles import AwsRoles
-from spillway.contract.http.guard import says
 from spillway.contract.http.sealed import Owner
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Endpoint
@@ -244,16 +243,6 @@ async def test_what_cannot_work_is_refused(world, http, error):
     for change in (lambda: lend(world, **http), lambda: patch(world, customer=False, **http)):
         with pytest.raises(Refused, match=rf"INVALID_ARGUMENT: \S+http\.{error}"):
             await change()
-
-
-async def test_a_dispatcher_that_would_not_sign_sends_nothing(world):
-    """Also if the login has no field set."""
-    await lend(world, aws={})
-    await patch(world, customer=False, aws={})
-    assert says(
-        pb.HttpTarget.FromString(world.node.meta.directory.destinations["d"].http.delivery), "aws"
-    )
-    assert says(await stored(world), "aws")
 
 
 async def test_an_operator_is_told_that_a_tenants_url_gets_the_signature(world):

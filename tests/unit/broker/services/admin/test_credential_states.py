@@ -10,7 +10,6 @@ from spillway.broker.core.entry import Notes, PutSettings, SwapCredentialState
 from spillway.broker.core.rows import encode_row
 from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.runtime.jobs.erasure import driver
-from spillway.contract.http.guard import GUARD
 from spillway.contract.limits import LOGIN_STATE_BYTES_MAX
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.erasure_pb2 import EraseRequest
@@ -125,25 +124,6 @@ async def test_a_wrong_swap_is_refused(leader, fields, why):
         await leader.admin(
             "SwapLoginState", SwapLoginStateRequest(**{"destination": "d", **fields})
         )
-
-
-@pytest.mark.parametrize("login", [{**LOGIN, "refresh_token": "${key}"}, JWT])
-async def test_older_dispatchers_send_nothing_for_the_new_grants(leader, login):
-    http = {"url": "https://api.example/", "oauth2": login, "secrets": {"key": "file:key"}}
-    await leader.change(http=http)
-    await leader.set_tenant(http=http)
-    assert (
-        GUARD
-        in (
-            await leader.admin("GetDestination", pb.GetDestinationRequest(name="d"))
-        ).destination.http.secrets
-    )
-    assert (
-        GUARD
-        in (
-            await leader.admin("GetTenant", pb.GetTenantRequest(destination="d", tenant="t"))
-        ).tenant.http.secrets
-    )
 
 
 @pytest.mark.parametrize(

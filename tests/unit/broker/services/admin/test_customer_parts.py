@@ -16,7 +16,6 @@ from spillway.broker.services.admin.convert.patches import parse_mask
 from spillway.broker.services.admin.convert.sealing import Sealer
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import Principal, enter
-from spillway.contract.http.customers import ECHO
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.signing_pb2 import RotateSigningSecretRequest
 
@@ -297,14 +296,6 @@ async def test_no_tenant_chooses_the_host_of_a_relay(leader, http):
         await lend(leader, relay=True, **http)
 
 
-async def test_a_relay_is_guarded(leader):
-    """An older dispatcher would blame tenants, so it is told to send nothing."""
-    await lend(leader, relay=True)
-    read = await leader.admin("GetDestination", pb.GetDestinationRequest(name="d"))
-    assert read.destination.http.relay
-    assert read.destination.http.secrets["(needs 0.8.0)"].endswith("RELAY")
-
-
 async def test_a_customer_runs_its_integration(leader):
     """It keeps its limits, and no warning tells it what the destination has."""
     await lend(leader, headers={"X-Operator": "hush"}, signing_secrets=[SECRET])
@@ -345,7 +336,6 @@ async def test_a_customer_runs_its_integration(leader):
             "oauth2": {**LOGIN, "token_url": OTHER},
             "signing_secrets": [SECRET],
             "set_by_customer": ["headers.x-operator", "oauth2", "url"],
-            "secrets": {ECHO: "headers.x-operator oauth2 url"},
         },
     )
     await patch(leader, "http", remove=["http.url"])
@@ -359,9 +349,9 @@ async def test_a_customer_takes_over_by_replacing_all_that_the_operator_set(lead
     await patch(leader, disabled=True, http={"signing_secrets": [SECRET]})
     assert await marks(leader) == [] and (await stored(leader)).http.secrets
     await patch(leader, http={"url": OWN, "headers": {"X-Key": "mine"}})
-    assert await marks(leader) == ["headers.x-key", "url"] and list(
-        (await stored(leader)).http.secrets
-    ) == [ECHO]
+    assert (
+        await marks(leader) == ["headers.x-key", "url"] and not (await stored(leader)).http.secrets
+    )
 
 
 async def test_a_customer_adds_values_beside_the_operators(leader):

@@ -10,7 +10,6 @@ from spillway.cli.input.tenant_file import tenants_in
 from spillway.client import InvalidArgument, Tenant
 from spillway.client.files.field_texts import with_texts
 from spillway.contract.http.fields import HIDDEN, RULE_LISTS
-from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.inheritance import effective
 from spillway.contract.http.sealed import HASH_KEY, Owner, is_sealed
 from spillway.contract.http.secrets import SEALED
@@ -113,19 +112,16 @@ async def test_an_additional_endpoint_gets_the_rules_of_the_operator_and_the_key
     await patch(leader, name="t#2", http={"url": OWN})
     second = leased(leader, "t#2")
     assert (second.hash_fields, second.drop_fields, second.hash_key) == (["userId"], [], key)
-    assert GUARDS[2] in second.secrets
     assert SEALED.match(key)["place"] == Owner("d", "t#2").check(HASH_KEY)
 
     await patch(leader, name="t#2", http={"hash_fields": ["more"]})
     assert (await get(leader, "t#2")).hash_key == key
 
 
-async def test_the_url_of_a_customer_gets_the_rules_and_the_guard_of_its_destination(leader):
+async def test_the_url_of_a_customer_gets_the_rules_of_its_destination(leader):
     await per_tenant(leader)
     await patch(leader, http={"url": OWN})
-    assert GUARDS[2] not in leased(leader, "t").secrets
     await per_tenant(leader, hash_fields=["a"], omit_message_headers=True)
-    assert GUARDS[2] in leased(leader, "t").secrets
     target = effective(await get(leader, None), leased(leader, "t")).target
     assert target.hash_fields == ["a"] and target.hash_key and target.omit_message_headers
 

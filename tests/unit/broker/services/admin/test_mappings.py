@@ -8,15 +8,6 @@ import re
 import pytest
 from spillway.broker.core.directory import Target
 from spillway.broker.runtime.validation import mapping_checks
-from spillway.contract.http.fields import FIELDS
-from spillway.contract.http.guard import (
-    GUARD,
-    LEVEL,
-    add_guard,
-    dropped_fields,
-    guarded_fields,
-    needs,
-)
 from spillway.contract.http.seal_keys import new_key
 from spillway.contract.http.sealed import Owner
 from spillway.contract.limits import HTTP_VALUES_BYTES_MAX
@@ -77,17 +68,14 @@ async def warnings(world, **http):
 
 
 @pytest.mark.parametrize("own", [MAPPED, VALUE])
-async def test_a_lease_carries_either_alone_with_the_guard(leader, own):
+async def test_a_lease_carries_either_alone(leader, own):
     await leader.set_tenant(http=own)
     stream = Stream(leader, endpoints=True)
     await leader.put("d", b"x")
     await stream.take()
     stream.ask("d", 1)
     (run,) = (await stream.take()).runs
-    leased = Endpoint.FromString(run.endpoint)
-    assert leased.secrets.pop(GUARD).endswith(
-        f"_FOR_{next(iter(own)).upper()}"
-    ) and leased == Endpoint(**own)
+    assert Endpoint.FromString(run.endpoint) == Endpoint(**own)
     await stream.close()
 
 
@@ -121,11 +109,6 @@ async def test_neither_stands_in_for_a_tenants_url(leader):
 )
 async def test_a_batch_has_the_whole_language(leader, batch):
     await put(leader, None, {"url": URL, "batch": batch})
-
-
-def test_a_new_variable_is_guarded_as_its_mapping():
-    # Or the next change would seem to drop a field.
-    assert guarded_fields(Endpoint(mapping={"body": "millis(now)"})) == ["mapping"]
 
 
 @OWNERS
@@ -268,37 +251,6 @@ async def test_patches_change_one_expression_or_value_and_repeat_neither(leader)
 
 
 @OWNERS
-@pytest.mark.parametrize("name", ["mapping", "values"])
-async def test_what_an_older_client_has_dropped_is_noticed(leader, tenant, name):
-    read = await put(leader, tenant, {"url": URL, **MAPPED, **VALUE})
-    assert await put(leader, tenant, read) == read
-    read.ClearField(name)
-    with pytest.raises(Refused, match=f"http.{name}: is missing.*upgrade the client"):
-        await put(leader, tenant, read)
-    del read.secrets[GUARD]
-    assert name not in guarded_fields(await put(leader, tenant, read))
-
-
-def test_the_guard_covers_what_a_tenant_can_have_of_the_newest_level():
-    """Only a field that an older dispatcher may safely ignore, or that is guarded by another name,
-    is left out."""
-    values = {"table": {"a": "b"}, "texts": ["a"], "text": "a"}
-    newest = {
-        field.name: values.get(field.kind, {})
-        for field in FIELDS["Endpoint"]
-        if field.level == LEVEL
-    }
-    assert newest.keys() - guarded_fields(Endpoint(**newest)) == {
-        "signing_secret_ends",
-        "set_by_customer",
-    }
-    grant = Endpoint(oauth2={"client_id": "me", "refresh_token": "a"})
-    add_guard(grant, needs(grant))
-    grant.oauth2.ClearField("refresh_token")
-    assert dropped_fields(grant) == ["oauth2.refresh_token"]
-
-
-@OWNERS
 async def test_values_are_sealed_unless_they_refer(leader, tenant):
     use_key(leader, key := new_key()[1])
     values = {"a": "hush".ljust(HTTP_VALUES_BYTES_MAX - 6), "b": "${b}"}
@@ -317,7 +269,6 @@ async def test_a_wrapper_takes_values_only_inside_strings(leader):
     assert "${key}" in golden(await warnings(leader, batch={"wrapper": WRAPPER}))
     assert not await warnings(leader, batch={"wrapper": WRAPPER}, **VALUE)
     assert not await warnings(leader, batch={"wrapper": WRAPPER}, secrets={"key": "file:key"})
-    assert GUARD in (await get(leader, None)).secrets
     for wrapper, error in (
         ('{"a\\"": ${key}, "b": ${events}}', "outside a JSON string"),
         ('["\\${key}", ${events}]', "must be JSON"),

@@ -15,7 +15,6 @@ from spillway.broker.runtime.replica.plans import PlanChanges
 from spillway.broker.services.auth.customer_limits import is_paced
 from spillway.broker.services.auth.rules import rule_of
 from spillway.broker.services.rpc.principal import Principal, enter
-from spillway.contract.http.guard import TRACKING_PLANS, says
 from spillway.contract.limits import NOTIFICATIONS, PAYLOAD_BYTES_CEILING
 from spillway.contract.plans.plan import PLAN_BYTES_MAX
 from spillway.v1 import plans_pb2 as pb
@@ -201,7 +200,6 @@ async def test_leases_name_the_plan_of_their_owner(leader):
     }
     for subject in planned:
         assert (found[subject].plan_digest, found[subject].plan_tenant) == (digest, "t")
-        assert says(found[subject], TRACKING_PLANS)
     assert found["d", "t#2"].url == "https://second.example/"
     assert [found[subject] for subject in others] == [Endpoint()] * len(others)
 

@@ -6,7 +6,6 @@ import asyncio
 
 import pytest
 from msgspec.structs import force_setattr
-from spillway.contract.http.guard import GUARD
 from spillway.contract.http.rotation import INHERITED, end_seconds, new_signing_secret
 from spillway.contract.http.seal_keys import new_key
 from spillway.contract.http.sealed import Owner, signing_secret_id
@@ -215,14 +214,6 @@ async def test_a_customer_keeps_its_parts_and_cannot_bring_an_operators_sealed_t
     assert (
         await as_customer(stored) == await as_customer(own) == await put(leader, "t", own) == stored
     )
-
-
-async def test_the_guard_against_old_dispatchers_comes_and_goes_with_sealed_text(leader):
-    use_key(leader, KEY)
-    stored = await put(leader, None, {"url": URL, "headers": {"A": "${plain}"}})
-    assert GUARD in stored.secrets and await put(leader, None, stored) == stored
-    stored.ClearField("headers")
-    assert not (await put(leader, None, stored)).secrets
 
 
 # Rotation

@@ -6,7 +6,6 @@ from __future__ import annotations
 import pytest
 from spillway.broker.core.directory import Target
 from spillway.broker.services.rpc.principal import Principal, enter
-from spillway.contract.http.guard import GUARDS
 from spillway.contract.http.sealed import signing_secret_id
 from spillway.contract.http.secrets import PLAIN_BYTES_MAX, signing_key
 from spillway.v1 import admin_service_pb2 as pb
@@ -94,29 +93,10 @@ async def test_a_signature_alone_may_use_the_names_of_standard_webhooks(leader):
     ).signature.header == "Webhook-Signature"
 
 
-@pytest.mark.parametrize(
-    ("http", "name"),
-    [({"signature": SIGNATURE}, "signature"), ({"signing_secrets": ["plain:a"]}, "plain_signing")],
-)
-async def test_older_programs_are_kept_from_ignoring_it(leader, http, name):
-    """Their dispatchers miss the guard's variable, and so send nothing."""
-    found = await put(leader, None, {"url": URL, **http})
-    assert name.upper() in found.secrets[GUARDS[1]] and await put(leader, None, found) == found
-    assert not (await put(leader, None, {"url": URL})).secrets
-
-
-async def test_the_names_of_svix_are_guarded_and_cannot_be_taken_twice(leader):
+async def test_the_names_of_svix_cannot_be_taken_twice(leader):
     http = {"url": URL, "svix_headers": True}
-    assert "SVIX_HEADERS" in (await put(leader, None, http)).secrets[GUARDS[3]]
     with pytest.raises(Refused, match=r"signature\.header: is already set"):
         await put(leader, None, http | {"signature": {"header": "Svix-Signature"}})
-
-
-async def test_an_older_client_cannot_drop_the_signature(leader):
-    found = await put(leader, None, {"url": URL, "signature": SIGNATURE})
-    found.ClearField("signature")
-    with pytest.raises(Refused, match="signature: is missing"):
-        await put(leader, None, found)
 
 
 async def test_a_url_without_a_key_is_warned_of(leader):

@@ -243,17 +243,6 @@ async def test_the_limit_on_tables_is_checked_and_its_changes_get_warnings(hub):
     assert "lowered from 4,000 to 1,000" in str((await change_warehouse(hub)).warnings)
 
 
-async def test_an_older_client_cannot_drop_the_limit_on_tables(hub):
-    await change_warehouse(hub, warehouse_tables_max=2000)
-    read = await hub.ask("GetDestination", pb.GetDestinationRequest(name="w"))
-    assert read.destination.http.warehouse_tables_max == 2000
-    read.destination.http.ClearField("warehouse_tables_max")
-    with pytest.raises(Refused, match=r"warehouse_tables_max.*upgrade the client"):
-        await hub.ask(
-            "UpdateDestination", pb.UpdateDestinationRequest(destination=read.destination)
-        )
-
-
 async def test_fewer_categories_than_the_destinations_offer_the_reload(hub):
     destination = {"name": "w", "http": HTTP, "policy": {"consent_categories": ["ads", "x"]}}
     await hub.ask("UpdateDestination", pb.UpdateDestinationRequest(destination=destination))

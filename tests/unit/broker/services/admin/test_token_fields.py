@@ -1,12 +1,11 @@
-"""Tests on one node how the header, the prefix and the request format of an OAuth login are checked
-and guarded."""
+"""Tests on one node how the header, the prefix and the request format of an OAuth login are
+checked."""
 
 from __future__ import annotations
 
 import pytest
 from spillway.broker.services.admin.convert.inherited_credentials import tenant_warnings
 from spillway.contract.http.customers import conflicting_parts
-from spillway.contract.http.guard import GUARDS
 from spillway.v1.admin_service_pb2 import HttpTarget
 from spillway.v1.http_pb2 import Endpoint
 
@@ -22,19 +21,10 @@ SHOP = {**LOGIN, "token_header": "X-Shop"}
     ("name", "value"),
     [("request_format", "json"), ("token_header", "X-Shop"), ("token_prefix", "Zoho-oauthtoken")],
 )
-async def test_none_can_be_dropped_unnoticed(leader, tenant, name, value):
+async def test_each_is_stored(leader, tenant, name, value):
     http = {"url": URL, "oauth2": {**LOGIN, name: value}}
     read = await put(leader, tenant, http)
-    assert (
-        getattr(read.oauth2, name) == value
-        and list(read.secrets) == [GUARDS[1]]
-        and await put(leader, tenant, read) == read
-    )
-    read.oauth2.ClearField(name)
-    with pytest.raises(Refused, match=f"oauth2.{name}: is missing.*needs 0.6.0"):
-        await put(leader, tenant, read)
-    del read.secrets[GUARDS[1]]
-    assert not (await put(leader, tenant, read)).secrets
+    assert getattr(read.oauth2, name) == value and await put(leader, tenant, read) == read
 
 
 @OWNERS

@@ -64,7 +64,7 @@ Parts = dict[str, tuple[str, ...]]
 
 def keep_marks(field: str, old: Endpoint, new: Endpoint, given: Endpoint) -> None:
     """Marks the customer's parts in `new` after an operator's change: those that the change lists,
-    and those that it leaves unchanged. Older clients drop the marks, so a URL stays a customer's
+    and those that it leaves unchanged. A file may lack the marks, so a URL stays a customer's
     for as long as it leads to the same host. OAuth or AWS credentials must also keep their secrets,
     or the customer could read the operator's. Raises RequestError."""
     for i, part in enumerate(given.set_by_customer):

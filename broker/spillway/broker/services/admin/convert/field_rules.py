@@ -163,7 +163,7 @@ def _without_marked(name: str, old: Endpoint, given: Endpoint) -> list[str]:
 def _after_customer(field: str, name: str, old: Endpoint, new: Endpoint, named: bool) -> set[str]:
     """Returns the customer's paths in one list. `named` says that the mask names that list."""
     paths, fixed = getattr(new, name), operator_paths(old, name)
-    # A customer who connects anew, or uses an older client, does not mean to reveal any field.
+    # A customer who connects anew does not mean to reveal any field.
     if not paths and not named:
         paths.extend(getattr(old, name))
     for path in fixed:

@@ -24,13 +24,7 @@ from spillway.broker.services.admin.convert.field_rules import keep_hash_key
 from spillway.broker.services.admin.convert.http_target import http_proto, stored_http
 from spillway.broker.services.admin.convert.signing_ends import keep_ends
 from spillway.broker.services.rpc.wrapper_values import with_value_names
-from spillway.contract.http.guard import (
-    SEALED_SECRETS,
-    add_guard,
-    needs,
-    remove_guard,
-    says,
-)
+from spillway.contract.http.guard import add_guard, keep_earlier_guards, needs, remove_guard
 from spillway.contract.http.sealed import (
     Owner,
     has_sealed,
@@ -151,8 +145,7 @@ class Sealer:
                     f"has {count} headers, values, signing secrets and OAuth parameters; at most "
                     f"{SEALED_MAX} can be sealed",
                 )
-            # `says` asks whether the stored guard lists sealed secrets.
-            known = _by_head(before) if says(before, SEALED_SECRETS) else {}
+            known = _by_head(before)
             clear = {name: http.values[name] for name in public if name in http.values}
             http = with_secrets(
                 http,
@@ -163,12 +156,8 @@ class Sealer:
             # All values were sealed above, so the public ones are put back in clear.
             http.values.update(clear)
 
-        # These are the features in use that older programs lack.
-        new_features = needs(http)
-        # The guard makes an older dispatcher send nothing, where it would ignore new fields or send
-        # sealed text as the secret. The next change also learns from it that sealed secrets are
-        # stored.
-        add_guard(http, new_features)
+        add_guard(http, needs(http))
+        keep_earlier_guards(http, before)
         return http
 
     def _sealed(self, field: str, owner: Owner, path: str, text: str, known: dict[str, str]) -> str:
@@ -220,7 +209,7 @@ def builds_on_stored(http: d.HttpTarget | None) -> bool:
 
     `dry_run` returns such a target to the client.
     """
-    delivery = HttpTarget.FromString(b"" if http is None else http.delivery)
-    return says(delivery, SEALED_SECRETS) or bool(
-        delivery.signing_secret_ends or delivery.aws.external_id or delivery.hash_key
+    target = HttpTarget() if http is None else http_proto(http, secrets=True)
+    return has_sealed(target.SerializeToString()) or bool(
+        target.signing_secret_ends or target.aws.external_id or target.hash_key
     )

@@ -37,8 +37,7 @@ def check_ends(field: str, http: Endpoint | HttpTarget) -> None:
 
 def keep_ends(http: Endpoint | HttpTarget, before: Endpoint | HttpTarget) -> None:
     """Gives each secret the end that it had, unless the change has one, and drops the ends of
-    secrets that are gone. Older clients do not know ends, and a secret that they read and write
-    back must still end."""
+    secrets that are gone. A secret that a file or a form gives again must still end."""
     ends = {**before.signing_secret_ends, **http.signing_secret_ends}
     http.ClearField("signing_secret_ends")
     if ends:

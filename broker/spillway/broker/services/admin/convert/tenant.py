@@ -127,7 +127,7 @@ def tenant_proto(name: str, settings: TenantSettings) -> pb.Tenant:
         tenant.disabled_time.FromMilliseconds(settings.disabled_ms)
     if settings.endpoint:
         tenant.http.CopyFrom(read_endpoint(settings.endpoint))
-        # The stored guard is meant for dispatchers, and also names sealed secrets.
+        # The stored guards are meant for the previous release's nodes and dispatchers.
         remove_guard(tenant.http)
     if settings.weight or settings.limit is not None or settings.retention is not None:
         tenant.policy.CopyFrom(
