@@ -4,8 +4,11 @@ cluster, pass their probes, are restarted and scaled, and keep their data."""
 from __future__ import annotations
 
 import base64
+import fcntl
 import hmac
 import json
+import os
+import pickle
 import re
 import signal
 import subprocess
@@ -24,7 +27,10 @@ from tests.pods.container import ROOT, Image, build, missing
 from tests.pods.kubelet import Kubelet, Pod, kubelet
 from tests.waiting import block_until
 
-pytestmark = pytest.mark.xdist_group("pods")  # one process runs all tests that share the image
+pytestmark = pytest.mark.timeout(900)  # a test may have to build the image first
+# The tests mostly wait, and in one process they would outlast all others of their run.
+with_own_cluster = pytest.mark.xdist_group("pods-own")
+with_shared_cluster = pytest.mark.xdist_group("pods-shared")
 
 NAMESPACE = "queues"
 VALUES: Values = {
@@ -38,12 +44,18 @@ WEB_HOST = f"queue-spillway-web.{NAMESPACE}.svc.cluster.local"
 
 
 @pytest.fixture(scope="module")
-def image(tmp_path_factory: pytest.TempPathFactory) -> Image:
-    """Builds the image."""
+def image(tmp_path_factory: pytest.TempPathFactory, worker_id: str) -> Image:
+    """Builds the image, once for all processes of a run."""
     directory = tmp_path_factory.mktemp("image")
     if why := missing(directory / "try"):
         pytest.skip(f"there can be no containers here: {why}; run the tests as root on Linux")
-    return build(ROOT / "Dockerfile", directory)
+    of_run = directory.parent if worker_id == "master" else directory.parent.parent
+    with (of_run / "image.pickle").open("a+b") as built:
+        fcntl.flock(built, fcntl.LOCK_EX)
+        if not built.seek(0, os.SEEK_END):
+            pickle.dump(build(ROOT / "Dockerfile", directory), built)
+        built.seek(0)
+        return pickle.load(built)
 
 
 def spillway(
@@ -99,7 +111,7 @@ def all_alive(cluster: Kubelet) -> bool:
     return all(cluster.probe(pod, "livenessProbe") == "SERVING" for pod in cluster.pods.values())
 
 
-@pytest.mark.timeout(900)
+@with_own_cluster
 def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Image) -> None:
     """A cluster can start as one pod, to try it out, and grow when further pods join. Each uses the
     two cores that it has."""
@@ -120,7 +132,7 @@ def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Ima
         assert (hook.returncode, code) == (0, 0)
 
 
-@pytest.mark.timeout(900)
+@with_own_cluster
 def test_users_of_the_platforms_choice(
     tmp_path_factory: pytest.TempPathFactory, image: Image
 ) -> None:
@@ -179,7 +191,7 @@ def certificate(name: str, authority: trustme.CA, *names: str) -> dict[str, Any]
     )
 
 
-@pytest.mark.timeout(900)
+@with_own_cluster
 def test_a_release_with_tls_and_tokens(
     tmp_path_factory: pytest.TempPathFactory, image: Image
 ) -> None:
@@ -291,7 +303,7 @@ def test_a_release_with_tls_and_tokens(
         assert (hook.returncode, code) == (0, 0), hook
 
 
-@pytest.mark.timeout(900)
+@with_own_cluster
 def test_an_event_goes_through_the_bridge(
     tmp_path_factory: pytest.TempPathFactory, image: Image
 ) -> None:
@@ -428,7 +440,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, image: Image) -> Iterator[
         yield running
 
 
-@pytest.mark.timeout(900)
+@with_shared_cluster
 def test_a_release_boots_and_its_test_passes(cluster: Kubelet) -> None:
     """Three nodes find each other by the pods' names, and `helm test` passes as rendered. Pods can
     write only to their volumes."""
@@ -457,7 +469,7 @@ def test_a_release_boots_and_its_test_passes(cluster: Kubelet) -> None:
     ), tried
 
 
-@pytest.mark.timeout(900)
+@with_shared_cluster
 def test_a_message_goes_through_a_web_pod(cluster: Kubelet) -> None:
     """A web pod passes its probes, serves callers of its service and of `kubectl port-forward`, and
     stops cleanly. Without tokens it answers to no other name."""
@@ -478,7 +490,7 @@ def test_a_message_goes_through_a_web_pod(cluster: Kubelet) -> None:
     assert (hook.returncode, code) == (0, 0), hook
 
 
-@pytest.mark.timeout(900)
+@with_shared_cluster
 def test_a_pod_is_replaced_by_one_at_another_address(cluster: Kubelet) -> None:
     """A pod can be replaced by one at another address, as in a rolling upgrade. The stop hook waits
     for the others, and the node hands over its leaderships. The new pod and the others find each
@@ -510,7 +522,7 @@ def test_a_pod_is_replaced_by_one_at_another_address(cluster: Kubelet) -> None:
     assert got.split() == [str(n) for n in range(50)]
 
 
-@pytest.mark.timeout(900)
+@with_shared_cluster
 def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> None:
     """While another node is away, the stop hook waits, says what for, and gives up in time. Nodes
     without a majority are alive, but not ready. A frozen node answers no probe."""
@@ -538,7 +550,7 @@ def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> Non
     cluster.await_ready(again, cluster.start(third.name))
 
 
-@pytest.mark.timeout(900)
+@with_shared_cluster
 def test_scaling_up_and_down(cluster: Kubelet) -> None:
     """One more pod joins and gets shards. It is drained, removed and ends, and cannot return with
     its old volume. Fewer replicas are rendered only if the values say that the node was removed.
