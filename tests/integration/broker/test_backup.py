@@ -15,7 +15,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from spillway.broker.core.features import WRITE_KEY_SETTINGS
 from spillway.client import (
     BackupError,
     BackupProgress,
@@ -43,6 +42,7 @@ FLAGS = ["--shards", str(SHARDS), "--cluster", "first"]
 QUEUES = [f"k{k}" for k in range(12)]
 # Messages of each queue when the backup begins, and how many of them are acknowledged by then.
 BEFORE, ACKED = 30, 10
+NOISE_PAUSE_SECONDS = 0.02  # without it, the load takes all the CPU time that there is
 
 
 async def spillway(*arguments: str) -> tuple[int, str, str]:
@@ -90,6 +90,7 @@ async def noise(client: Client) -> AsyncIterator[list[int]]:
                 await asyncio.gather(
                     *(producer.send("noise", b"x" * 500, key=key) for key in QUEUES)
                 )
+                await asyncio.sleep(NOISE_PAUSE_SECONDS)
 
     async def copy() -> None:
         for n in itertools.count():
@@ -379,11 +380,6 @@ async def test_imported_write_keys_outlast_a_restore_and_a_lost_key_is_put_back(
 
     async with Client(node.address) as client:
         await client.admin.create_destination("d")
-
-        async def has_the_level() -> bool:
-            return (await client.cluster.status()).feature_level >= WRITE_KEY_SETTINGS
-
-        await until(has_the_level)
         first = await import_all(client)
         await client.cluster.back_up(tmp_path / "b")
         lost, secret = await client.admin.create_write_key("d", "acme")
