@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from testkit.ports import free_ports
-from tests.helm.chart import PATH, Values, complete, find, render
+from tests.helm.chart import PATH, Object, Values, complete, find, render
 from tests.helm.rollouts import Nodes
 from tests.helm.test_chart import CASES, CUSTOM, pod_templates
 from tests.upgrade.release import LAST, write_source
@@ -64,6 +64,7 @@ class Api:
             f"{TOKEN},admin,1,system:masters\n"
             "controller,system:serviceaccount:kube-system:statefulset-controller,2,system:masters\n"
         )
+        self._taken: set[str] = set()
         self._log = (directory / "log").open("wb")
         self._context = ssl.create_default_context()
         self._context.check_hostname = False
@@ -145,6 +146,22 @@ class Api:
         with urllib.request.urlopen(request, timeout=30, context=self._context) as response:
             return json.loads(response.read())
 
+    def try_out(self, one: Object) -> None:
+        """Has an object validated and admitted in NAMESPACE, but not stored. Most objects are the
+        same in many cases, and are sent only once."""
+        if (text := json.dumps(one)) in self._taken:
+            return
+        group = "api" if one["apiVersion"] == "v1" else "apis"
+        kind = one["kind"].lower()
+        plural = {"ingress": "ingresses", "networkpolicy": "networkpolicies"}.get(kind, f"{kind}s")
+        path = f"/{group}/{one['apiVersion']}/namespaces/{NAMESPACE}/{plural}"
+        try:
+            self.call("POST", f"{path}?dryRun=All&fieldValidation=Strict", one)
+        except urllib.error.HTTPError as error:
+            with error:
+                raise AssertionError(f"{path}: {error.read().decode()}") from None
+        self._taken.add(text)
+
     def await_ready(self) -> None:
         """Waits until it serves and has created its first namespaces."""
         deadline = time.monotonic() + SECONDS_MAX
@@ -181,6 +198,9 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
     made = Api(tmp_path_factory.mktemp("kubernetes"))
     try:
         made.await_ready()
+        made.restricted(NAMESPACE)
+        priority = {"metadata": {"name": CASES["placement"]["priorityClassName"]}, "value": 1}
+        made.call("POST", "/apis/scheduling.k8s.io/v1/priorityclasses", priority)
         # Once the last policy is uninstalled, the server stops watching StatefulSets for good
         # (kubernetes/kubernetes#130887).
         Nodes(made, "lasting").apply_rendered({})
@@ -200,56 +220,44 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
 def test_everything_is_taken(api: Api, case: str) -> None:
     """The API server accepts every object of the chart, and every pod that its controllers would
     create, in a namespace for restricted pods."""
-    namespace = api.restricted("case-" + "-".join(case.lower().replace(",", "").split()))
-    values = complete(CASES[case])
+    values = CASES[case]
     if "extraContainers" in values:  # these containers are not restricted
         values = {**values, "extraContainers": []}
+    objects = render(values, namespace=NAMESPACE)
+    for one in objects:
+        api.try_out(one)
+    for template in pod_templates(objects):
+        pod = copy.deepcopy(template)
+        pod["metadata"] = {**pod["metadata"], "name": "pod"}
+        pod["spec"].setdefault("volumes", [])
+        if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "node":
+            pod["spec"]["volumes"].append({"name": "data", "emptyDir": {}})
+        api.try_out({"apiVersion": "v1", "kind": "Pod", **pod})
+
+
+def test_helm_installs_and_removes_a_whole_release(api: Api) -> None:
+    namespace = api.restricted("whole")
+    nodes = f"/apis/apps/v1/namespaces/{namespace}/statefulsets"
     with api.helm(namespace) as helm:
-        helm.install(PATH, "queue", values, timeout=60)
-        objects = render(values, namespace=namespace)
-        for number, template in enumerate(pod_templates(objects)):
-            pod = copy.deepcopy(template)
-            pod["metadata"] = {**pod["metadata"], "name": f"pod-{number}"}
-            pod["spec"].setdefault("volumes", [])
-            if pod["metadata"]["labels"]["app.kubernetes.io/component"] == "node":
-                pod["spec"]["volumes"].append({"name": "data", "emptyDir": {}})
-            if "priorityClassName" in pod["spec"]:
-                del pod["spec"]["priorityClassName"]  # no priority class has that name
-            api.call(
-                "POST",
-                f"/api/v1/namespaces/{namespace}/pods",
-                {"apiVersion": "v1", "kind": "Pod", **pod},
-            )
+        helm.install(PATH, "queue", complete(CASES["all in one step"]), timeout=60)
+        assert api.call("GET", nodes)["items"]
         helm.uninstall("queue")
-        left = api.call("GET", f"/apis/apps/v1/namespaces/{namespace}/statefulsets")["items"]
-        assert not left
+        assert not api.call("GET", nodes)["items"]
 
 
 def test_what_should_not_be_taken_is_not(api: Api) -> None:
     """The server really checks: it refuses pods that are not restricted, and unknown fields.
     Otherwise the test above would prove nothing."""
-    namespace = api.restricted("strict")
-    pod = find(render({}, namespace=namespace), "Pod")
+    pod = find(render({}, namespace=NAMESPACE), "Pod")
     pod["spec"]["containers"][0]["securityContext"]["allowPrivilegeEscalation"] = True
-    with pytest.raises(urllib.error.HTTPError, match="403"):
-        api.call("POST", f"/api/v1/namespaces/{namespace}/pods", pod)
-    with api.helm(namespace) as helm, pytest.raises(helm_python.HelmError, match=r"spec\.ports"):
-        helm.install(
-            PATH,
-            "queue",
-            {
-                "allowInsecure": True,
-                "extraObjects": [
-                    {
-                        "apiVersion": "v1",
-                        "kind": "Service",
-                        "metadata": {"name": "x"},
-                        "spec": {"ports": [{"port": 0}]},
-                    }
-                ],
-            },
-            timeout=60,
-        )
+    service = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "x"}}
+    for wrong, why in (
+        (pod, "PodSecurity"),
+        ({**service, "spec": {"ports": [{"port": 0}]}}, r"spec\.ports"),
+        ({**service, "spec": {"ports": [{"port": 1}], "prots": []}}, "unknown field"),
+    ):
+        with pytest.raises(AssertionError, match=why):
+            api.try_out(wrong)
 
 
 def test_an_upgrade_finds_what_is_there(api: Api) -> None:
