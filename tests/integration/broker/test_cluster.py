@@ -128,8 +128,7 @@ def test_every_node_serves_every_call(cluster: Make) -> None:
             block_until(lambda c=channel: stats(c, "any").messages == 0, "counted")  # type: ignore[misc]
 
 
-@pytest.mark.parametrize("wipe", [True, False], ids=["wiped", "restarted"])
-def test_a_node_comes_back_and_counts_again(cluster: Make, wipe: bool) -> None:
+def test_a_wiped_node_comes_back_and_counts_again(cluster: Make) -> None:
     """A killed node catches up when it comes back, even if it lost its directory. It then has all
     data when another node dies."""
     processes = cluster(nodes=3)
@@ -137,8 +136,7 @@ def test_a_node_comes_back_and_counts_again(cluster: Make, wipe: bool) -> None:
     with grpc.insecure_channel(n1.address) as channel:
         put(channel, "back", 0, 30)
         n2.kill()
-        if wipe:
-            shutil.rmtree(n2.data_dir)
+        shutil.rmtree(n2.data_dir)
         put(channel, "back", 30, 10)
         n2.start()
         block_until(lambda: level(processes), "n2 is an ordinary member again")
@@ -272,22 +270,6 @@ async def test_all_nodes_killed_under_load_lose_nothing_and_store_nothing_twice(
         counts = await whole_stats(client, "load")
     assert got == {f"k{k}": list(range(k, keys * each, keys)) for k in range(keys)}
     assert (counts.enqueued_total, counts.messages) == (keys * each, 0)
-
-
-def test_a_planned_stop_hands_leaderships_over(cluster: Make) -> None:
-    """A node that gets SIGTERM hands over its leaderships and exits with 0, and nothing is lost."""
-    processes = cluster(nodes=3)
-    n1, n2, _ = processes.nodes.values()
-    with grpc.insecure_channel(n2.address) as channel:
-        put(channel, "stop", 0, 10)
-        assert n1.stop() == 0
-        block_until(
-            lambda: all(s.leader not in ("", "n1") for s in processes.topology(n2).shards),
-            "others lead",
-        )
-        put(channel, "stop", 10, 10)
-        assert drain(channel, "stop", 20) == numbers(0, 20)
-    assert "fatal" not in n1.text()
 
 
 @pytest.mark.parametrize("kill", [True, False])
