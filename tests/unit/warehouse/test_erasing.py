@@ -144,6 +144,7 @@ def test_a_mark_depends_only_on_the_last_erasure_of_each_user_up_to_its_time(era
     assert whole.mark(until_ms) != least.mark(until_ms)
 
 
+@pytest.mark.slow
 def test_frequent_erasures_in_many_files_end_within_an_hour_while_events_are_loaded():
     """`make erasure-cost` has 200 times as many files. Here requests are slower instead."""
     shape = Shape(tables=4, files=1300, files_per_user=2, request_seconds=0.2, hours=1.2)
