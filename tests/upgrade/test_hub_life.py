@@ -16,6 +16,8 @@ from pathlib import Path
 import duckdb
 import pytest
 from spillway.broker.core.features import LEVEL_MAX
+from spillway.contract.http.customers import ECHO
+from spillway.contract.http.guard import GUARDS
 
 from tests.hub import SMALL_NODE, Hub
 from tests.integration.http_receiver import Receiver
@@ -125,10 +127,11 @@ class Life:
 
 
 def assert_contains(new, old):
-    """Compares JSON, in which this version has more fields."""
+    """Compares JSON, in which this version has more fields, and fewer markers."""
     if isinstance(old, dict):
         for name, value in old.items():
-            assert_contains(new[name], value)
+            if name not in (*GUARDS, ECHO):
+                assert_contains(new[name], value)
     elif isinstance(old, list):
         for pair in zip(new, old, strict=True):
             assert_contains(*pair)

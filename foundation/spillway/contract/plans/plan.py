@@ -105,7 +105,6 @@ class Plan(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     unplanned_events: str = REPORT
     actions: dict[str, str] = {}  # by event name, in place of `on_violation`
     events: dict[str, msgspec.Raw] = {}
-    # These two need feature level 8. Older dispatchers and loaders refuse a plan that has them.
     calls: list[CallSchema] = []
     common: msgspec.Raw = msgspec.Raw()
 
