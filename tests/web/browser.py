@@ -16,11 +16,11 @@ from playwright.sync_api import expect, sync_playwright
 
 from tests.web.server import SECONDS_MAX
 
-CHROMIUM = (
-    shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
-)
+# The first has no windows around its pages, so it takes little more than half the CPU time.
+PROGRAMS = "chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"
+CHROMIUM = next(filter(None, map(shutil.which, PROGRAMS)), None)
 NEEDS_CHROMIUM = pytest.mark.skipif(
-    not CHROMIUM, reason="chromium is not installed: apt-get install chromium"
+    not CHROMIUM, reason="Chromium is not installed: apt-get install chromium-headless-shell"
 )
 ROOT = Path(__file__).resolve().parents[2]
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?/%"
@@ -48,7 +48,13 @@ DISABLED = (
 )
 FLAGS = [
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    # Fewer processes exchange fewer messages.
     "--disable-gpu",
+    "--disable-software-rasterizer",
+    "--in-process-gpu",
+    "--enable-features=NetworkServiceInProcess2",
+    # A page ends before optimized code or a compact heap would pay off.
+    "--js-flags=--no-opt --no-maglev --single-threaded-gc --min-semi-space-size=32",
     f"--disable-features={','.join(DISABLED)}",
 ]
 SCREENS = {"desk": (1280, "light"), "dark": (1280, "dark"), "phone": (360, "light")}
