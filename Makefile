@@ -157,7 +157,7 @@ erasure-cost: dev  ## erase a user every minute from 260,000 Parquet files, on s
 	@$(PY) -m tests.warehouse.erasure_cost $(ARGS)
 
 ##@ Test real programs under faults
-.PHONY: torture delivery endpoints bridge-delivery kafka archive warehouse spark
+.PHONY: torture delivery endpoints bridge-delivery segment-outage kafka archive warehouse spark
 
 torture: dev  ## cause real faults in real clusters for 20 minutes (ARGS="--minutes 60 --nodes 5 --seed 7 --faults kill,cut")
 	@$(PY) -m tests.torture $(ARGS)
@@ -170,6 +170,9 @@ endpoints: dev  ## play random changes of endpoints against recording receivers 
 
 bridge-delivery: dev bridge  ## send 100,000 events of 200 tenants through bridges that are killed, to vendors that fail (ARGS="--seed 7 --events 20000")
 	@$(PY) -m tests.bridge.under_faults $(ARGS)
+
+segment-outage: dev  ## take Segment's own libraries through an outage of a minute (needs npm, Go, Maven and Chromium)
+	@$(PY) -m pytest tests/web/segment_outage.py $(ARGS)
 
 kafka: dev  ## ingest a million records of a real Kafka through kills and rebalances (needs Java and Maven; ARGS="--protocol consumer")
 	@$(PY) -m tests.integration.ingest.million $(ARGS)

@@ -24,8 +24,8 @@ from spillway.client.programs.connecting import OPTIONS, Option
 from tests.lanes import NICENESS, PROCESSES, Lane, Lanes, lane_of_process
 from tests.stages import only_compute
 
-# The promises stand outside a file of tests, and several folders import them.
-pytest.register_assert_rewrite("tests.promises.promises")
+# These checks stand outside the files of tests that import them.
+pytest.register_assert_rewrite("tests.promises.promises", "tests.web.segment_outage")
 
 # Tests stop servers under open channels, and gRPC's threads remark on that, also between tests,
 # where nothing captures it. So they get the level that the command line sets for itself. It must

@@ -1,5 +1,8 @@
 """Takes Segment's own libraries through one outage, side by side: the only node is killed, and then
-their budgets are full."""
+their budgets are full.
+
+`make segment-outage` runs this file, whose outage lasts the minute that the manual promises.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +20,7 @@ from tests.web.browser import NEEDS_CHROMIUM, chromium
 from tests.web.segment_libraries import installed, page_with_library
 from tests.web.server import running
 
-pytestmark = [
-    pytest.mark.xdist_group("web-segment-outage"),
-    pytest.mark.timeout(900),
-    NEEDS_CHROMIUM,
-]
+pytestmark = [pytest.mark.timeout(900), NEEDS_CHROMIUM]
 
 PROGRAMS = {
     "python": [sys.executable, "outage.py"],
@@ -37,7 +36,8 @@ IN_ORDER = ("python", "java")  # these send one batch at a time
 # Several batches; a browser has six connections.
 EVENTS = {**dict.fromkeys(PROGRAMS, 600), "browser": 6}
 BUDGET_BYTES = 3000  # less than any of them sends
-RESTART_SECONDS, LATE_SECONDS, END_SECONDS = 8, 55, 60  # from the kill
+RESTART_SECONDS = 8  # after the kill
+LATE_SECONDS = 5  # before the end
 BACKOFF_SECONDS_MAX = 300  # Java's last wait is up to two minutes
 
 TRACK_IN_PAGE = """async ([settings, count]) => {
@@ -47,9 +47,13 @@ TRACK_IN_PAGE = """async ([settings, count]) => {
 
 
 def test_the_libraries_keep_every_event_through_a_restart_and_a_minute_of_a_full_budget(tmp_path):
-    libraries = installed(tmp_path, "npm", "go", "mvn")
+    check_outage(tmp_path, seconds=60)
+
+
+def check_outage(directory, seconds):
+    libraries = installed(directory, "npm", "go", "mvn")
     with (
-        running(tmp_path, 1, "--shards", "1", tokens=True) as server,
+        running(directory, 1, "--shards", "1", tokens=True) as server,
         chromium() as browser,
         ExitStack() as stack,
     ):
@@ -79,9 +83,9 @@ def test_the_libraries_keep_every_event_through_a_restart_and_a_minute_of_a_full
 
         wait_until(began + RESTART_SECONDS)
         node.start()
-        wait_until(began + LATE_SECONDS)
+        wait_until(began + seconds - LATE_SECONDS)
         let_go(senders["node-2-late"])
-        wait_until(began + END_SECONDS)
+        wait_until(began + seconds)
         assert [name for name, one in senders.items() if one.poll() is not None] == [], (
             "these gave up, or were not refused"
         )
