@@ -24,6 +24,7 @@ from spillway.web.errors import Refusal
 from spillway.web.guards import bodies, connections, parse_time, unverified
 from spillway.web.guards.decompress import GZIP_MEMBERS_MAX, unpacked
 from spillway.web.guards.parse_time import UNVERIFIED, ParseTime
+from spillway.web.incoming import holding
 from spillway.web.incoming.hook_file import Hook
 from spillway.web.nodes import Node
 
@@ -231,6 +232,7 @@ def test_who_takes_more_than_its_part_of_the_time_waits_unless_it_is_alone():
     [("/v1/settle", b'{"handles": ["a"]}'), (SEGMENT, b'{"batch": [{}]}'), ("/hooks/keyed", b"{}")],
 )
 async def test_the_time_for_parsing_is_charged_to_the_caller(monkeypatch, path, body):
+    monkeypatch.setattr(holding, "HOLD_SECONDS", 0)  # no wait would pay off this debt
     monkeypatch.setattr(parse_time, "time", Mock(thread_time=iter(range(0, 10_000, 100)).__next__))
     async with serving() as served:
         assert [(await served.post(path, body, token)).status for token in "abbc"] == [

@@ -16,7 +16,7 @@ from bench.harness.warehouses import running_postgres
 def postgres(tmp_path_factory):
     if not list(Path("/usr/lib/postgresql").glob("*/bin/postgres")):
         pytest.skip("apt-get install postgresql")
-    with running_postgres(tmp_path_factory.mktemp("postgres")) as server:
+    with running_postgres(tmp_path_factory.mktemp("postgres"), fsync="off") as server:
         yield server
 
 

@@ -30,7 +30,7 @@ from spillway.contract.http.seal_keys import new_key
 from spillway.contract.trial import TEST_HEADER, new_test_key
 from spillway.contract.warehouses import NOTE_DELAYED, NOTE_LOST, WAITS_FOR_ROUTE
 from spillway.system.stores import open_store
-from spillway.warehouse import metrics, sync
+from spillway.warehouse import metrics, sync, watermarks
 from spillway.warehouse.loader import Loader, Settings
 from spillway.warehouse.syncer import ERROR, FAILED
 
@@ -96,13 +96,21 @@ class Hub:
             [(self.name, event.unix_ms, line_of(event, event.content)) for event in events]
         )
 
+    async def now(self):
+        """Returns the time, and moves the clocks of the shards past it. Those of idle shards would
+        hold the watermark back for up to a second."""
+        now = datetime.now(UTC)
+        async with self.client.producer() as producer:
+            await producer.send_many([Record("ticks", b"", key=str(n)) for n in range(32)])
+        return now
+
     async def wait_until_archived(self):
         """Returns once a sync would see all events that were sent so far."""
-        sent = datetime.now(UTC)
+        sent = await self.now()
 
         async def has_passed():
-            watermarks = await self.admin.watermarks(self.source, [self.name])
-            return watermarks[self.name].watermark_time > sent
+            found = await self.admin.watermarks(self.source, [self.name])
+            return found[self.name].watermark_time > sent
 
         await until(has_passed)
 
@@ -127,7 +135,7 @@ class Hub:
     async def loaded(self):
         """Returns the ids in `tracks` after two more syncs. The first may have old settings."""
         for _ in range(2):
-            now = f"loaded up to {datetime.now(UTC).isoformat()}"
+            now = f"loaded up to {(await self.now()).isoformat()}"
             await self.answered(
                 lambda answer, now=now: answer.startswith("loaded") and answer > now
             )
@@ -135,7 +143,8 @@ class Hub:
 
 
 @pytest.fixture
-async def hub(address, warehouse, tmp_path):
+async def hub(address, warehouse, tmp_path, monkeypatch):
+    monkeypatch.setattr(watermarks, "LINGER_SECONDS", 0)  # few tenants could share a call
     async with Client(address) as client:
         hub = Hub(client, warehouse, tmp_path)
         await hub.admin.create_destination(Destination(hub.source, DeliveryPolicy(ordered=False)))
