@@ -14,6 +14,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple
 
 from tests.hub import production_hub
+from tests.integration import warm_commands
 from tests.waiting import block_until
 from tests.web.server import SECONDS_MAX
 
@@ -107,7 +108,7 @@ def shell(server, command):
     """Runs a command as a page shows it, and returns what it prints."""
     done = subprocess.run(
         ["bash", "-c", command],
-        env=server.environment,
+        env=warm_commands.first_in(server.environment),
         capture_output=True,
         text=True,
         timeout=SECONDS_MAX,

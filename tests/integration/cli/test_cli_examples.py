@@ -23,6 +23,7 @@ from spillway.contract.http.seal_keys import new_key
 
 from testkit.ports import free_ports
 from tests.hub import production_hub
+from tests.integration import warm_commands
 from tests.integration.cli.test_plan_commands import write_archive
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.ingest.mock_kafka import mock_kafka
@@ -186,7 +187,7 @@ class World:
         done = subprocess.run(
             ["bash", "-o", "pipefail", "-c", line],
             cwd=self.directory,
-            env=env,
+            env=warm_commands.first_in(env),
             capture_output=True,
             text=True,
             timeout=SECONDS_MAX,
