@@ -241,7 +241,7 @@ def test_shards_without_a_majority_are_told(
     for name in ("n2", "n3"):
         processes.nodes[name].kill()
     you.reads("(has no leader .*? are lost).*(do:  see .*? start)", "explain", "d", "acme", "k")
-    you.reads("critical.*has no leader", "check", code=2)
+    you.reads("critical.*has no leader.*erasures were not read", "check", code=2)
 
 
 def test_a_new_leader_knows_what_failed(

@@ -252,6 +252,10 @@ async def _checklist(
             reports = {one.name: one async for one in client.admin.list_destination_stats(pattern)}
         nodes = await client.cluster.checklist()
         found = violations(status, nodes, destinations, routes, reports, others)
+        if not all(group.leader for group in status.groups):
+            # These calls would wait for the leader until they time out, and delay the alarm.
+            why = "tenants and erasures were not read, because a leader is missing"
+            return [*found, Violation("unchecked", (), why)]
         found += await of_subscriptions(client.admin, routes, read_all=production)
         found += await of_tenants(client.admin, destinations, read_all=production)
         return found + await missed_sources(client.admin, datetime.now(UTC))
