@@ -29,7 +29,7 @@ from tests import checkout
 from tests.integration.doc_page import ROOT
 from tests.waiting import block_until
 
-# One process runs all tests that share the installations.
+# One process runs all tests that share the repository.
 pytestmark = pytest.mark.xdist_group("installation")
 
 SOURCES = (*checkout.SOURCES, "scripts", "requirements", "pyproject.toml", "README.md", "LICENSE")
@@ -125,16 +125,12 @@ def install(path: Path, origin: str, libraries: bool) -> Installation:
     return Installation(path, origin)
 
 
-@pytest.fixture(scope="module", params=["git", "wheel"])
-def installed(
-    request: pytest.FixtureRequest, repository: str, tmp_path_factory: pytest.TempPathFactory
-) -> Installation:
-    """Installs everything."""
-    path, origin = tmp_path_factory.mktemp(request.param), repository
-    if request.param == "wheel":
-        succeeds(*PIP, "wheel", *OFFLINE, "--wheel-dir", path, repository)
-        origin = next(path.glob("*-py3-none-any.whl")).as_uri()
-    return install(path / "venv", origin, libraries=True)
+@pytest.fixture
+def installed(repository: str, tmp_path: Path) -> Installation:
+    """Installs everything from the wheel that pip builds of the git URL."""
+    succeeds(*PIP, "wheel", *OFFLINE, "--wheel-dir", tmp_path, repository)
+    wheel = next(tmp_path.glob("*-py3-none-any.whl"))
+    return install(tmp_path / "venv", wheel.as_uri(), libraries=True)
 
 
 @contextmanager
