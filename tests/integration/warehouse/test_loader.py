@@ -277,6 +277,7 @@ async def test_erasing_a_tenant_empties_copies_in_its_hosted_folder_and_keeps_ot
     await hub.send(track(1))
     await hub.connect()
     assert await hub.loaded() == ["m1"]
+    await hub.pause()  # Beside running syncs, the erasure can take half a minute.
     folder = hub.warehouse.directory / hub.name
     shutil.copytree(folder / "tracks", folder / "exports")
     (folder / "notes.txt").write_text("the operator's")
