@@ -23,7 +23,6 @@ import io
 import os
 import shlex
 import ssl
-import subprocess
 from contextlib import closing, contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from unittest.mock import patch
@@ -35,6 +34,7 @@ from spillway.contract.http.sealed import Owner
 
 from testkit import bridge
 from testkit.ports import free_ports
+from tests.integration import forked
 from tests.waiting import block_until
 from tests.web.server import SECONDS_MAX, Server, is_settled
 
@@ -146,10 +146,8 @@ class Hub(Server):
         command = shlex.split(self.unit(name)["ExecStart"].replace("$OPTIONS", shlex.join(options)))
         environment = (env or self.environment) | self.variables_of(name)
         environment["XDG_CONFIG_HOME"] = os.devnull  # A service has no contexts.
-        with (self.directory / f"{program}.log").open("w") as log:
-            self.processes[program] = subprocess.Popen(
-                [*prefix, *command], stdout=log, stderr=log, env=environment, cwd="/"
-            )
+        (log := self.directory / f"{program}.log").write_text("")
+        self.processes[program] = forked.start_server([*prefix, *command], environment, log)
         if program == "bridge":
             block_until(lambda: "listens on" in self.log_of(program), lambda: self.log_of(program))
 

@@ -3,8 +3,8 @@
 `--times=FILE` writes a table with a row for each test file, the slowest first. It prints the
 top rows, and the sum for each stage. A test's seconds last from its set-up to its teardown. Tests
 run side by side, so they add up to more than the run took. The CPU seconds are those of pytest's
-process and of the children that it has waited for. That leaves out the nodes that
-`integration/forked.py` starts.
+process and of the children that it has waited for. That leaves out what `forked.py` and
+`warm_commands.py` of `integration` start, and most of a browser.
 """
 
 from __future__ import annotations

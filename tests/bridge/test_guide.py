@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from testkit import bridge
+from tests.integration import warm_commands
 from tests.integration.doc_page import ROOT, Page
 from tests.integration.docs.test_documentation import ENVIRONMENT
 
 
 def test_the_guide_leads_from_an_empty_hub_to_an_event_at_the_mock(tmp_path):
     (tmp_path / "bridge").symlink_to(bridge.FOLDER)
-    environment = ENVIRONMENT | {"SPILLWAY_NODE": bridge.NODE}
+    environment = warm_commands.first_in(ENVIRONMENT) | {"SPILLWAY_NODE": bridge.NODE}
     assert Page(ROOT / "docs/deliver/catalog.md", tmp_path, environment).run() > 0

@@ -3,12 +3,15 @@ broker. Every node has its own memory, log and signals. Only the loading of the 
 
 n1, n2 and n3 are forks of different processes, because Python hashes text differently in each
 process, and replicas must agree all the same.
+
+`start_server` does the same for the programs of a hub.
 """
 
 from __future__ import annotations
 
 import atexit
 import gc
+import importlib
 import json
 import os
 import select
@@ -16,6 +19,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -23,6 +27,11 @@ SERVERS = 3  # each takes 60 MB
 # Variables that begin so count when the code is loaded.
 AT_LOADING = ("PYTHON", "GRPC_", "LD_", "MALLOC_", "SPILLWAY_NATIVE")
 OF_COMMANDS = "GRPC_VERBOSITY"  # conftest.py sets it for this process, and a node must do without
+SERVER_MODULES = {
+    "serve": ("spillway.broker.app", "spillway.broker.main"),
+    "web": ("spillway.web.program",),
+    "dispatch": ("spillway.dispatcher.program",),
+}
 
 
 class Forked:
@@ -62,13 +71,13 @@ class Forked:
 class ForkServer:
     """The process that forks nodes, as the tests see it."""
 
-    def __init__(self, environment: dict[str, str]) -> None:
+    def __init__(self, environment: dict[str, str], command: str = "serve") -> None:
         # By pid; only while they run, as the system uses a pid again.
         self._running: dict[int, Forked] = {}
         self.news = threading.Condition()
         self._started: list[Forked] = []
         self._process = subprocess.Popen(
-            [sys.executable, __file__],
+            [sys.executable, "-P", __file__, command],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env=environment,
@@ -89,11 +98,13 @@ class ForkServer:
                     self._running.pop(said[0]).returncode = said[1]
                 self.news.notify_all()
 
-    def start(self, arguments: list[str], environment: dict[str, str], log: Path) -> Forked:
-        """Starts a node with these arguments, which writes its output to `log`."""
+    def start(
+        self, arguments: list[str], environment: dict[str, str], log: Path, cwd: str = ""
+    ) -> Forked:
+        """Starts a node with these flags, or a whole command line. Its output goes to `log`."""
         assert self._process.stdin is not None
         self._process.stdin.write(
-            json.dumps([arguments, environment, str(log), str(Path.cwd())]).encode() + b"\n"
+            json.dumps([arguments, environment, str(log), cwd or str(Path.cwd())]).encode() + b"\n"
         )
         self._process.stdin.flush()
         with self.news:
@@ -136,12 +147,28 @@ def start(argv: list[str], env: dict[str, str], log: Path) -> Forked | subproces
         return subprocess.Popen(argv, stdout=out, stderr=out, env={**os.environ, **env})
 
 
+def start_server(
+    argv: list[str], environment: dict[str, str], log: Path
+) -> Forked | subprocess.Popen[bytes]:
+    """Runs a command line in the root directory, with this whole environment. Forks if it is
+    `spillway web`, `spillway dispatch`, or the `spillway serve` of a node with TLS."""
+    program, command = argv[:2]
+    if program != str(Path(sys.executable).with_name("spillway")) or command not in SERVER_MODULES:
+        with log.open("ab") as out:
+            return subprocess.Popen(argv, stdout=out, stderr=out, env=environment, cwd="/")
+    # The programs set this before they load gRPC.
+    level = "INFO" if command == "serve" else environment.get(OF_COMMANDS, "ERROR")
+    at_loading = {name: one for name, one in environment.items() if name.startswith(AT_LOADING)}
+    at_loading[OF_COMMANDS] = level
+    if (kind := (command, frozenset(at_loading.items()))) not in _servers:
+        _servers[kind] = ForkServer(environment | at_loading, command)
+    return _servers[kind].start(argv, environment, log, "/")
+
+
 # The process that forks
 
 
 def _node(arguments: list[str], environment: dict[str, str], log: str, directory: str) -> NoReturn:
-    from spillway.broker.main import serve
-
     nothing, out = (
         os.open(os.devnull, os.O_RDONLY),
         os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644),
@@ -155,7 +182,11 @@ def _node(arguments: list[str], environment: dict[str, str], log: str, directory
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    sys.exit(serve(arguments))
+    time.tzset()
+    if arguments[0].startswith("-"):
+        sys.exit(importlib.import_module("spillway.broker.main").serve(arguments))
+    sys.argv = arguments
+    sys.exit(importlib.import_module("spillway.cli.main").main())
 
 
 def _say(*numbers: int) -> None:
@@ -163,10 +194,11 @@ def _say(*numbers: int) -> None:
     sys.stdout.flush()
 
 
-def _serve() -> None:
-    import spillway.broker.app
-    import spillway.broker.main  # noqa: F401
-    import uvloop  # noqa: F401
+def _serve(command: str) -> None:
+    if command == "dispatch":  # Other packages load their compiled modules by themselves.
+        importlib.import_module("spillway.dispatcher.native").LIBRARY.load()
+    for module in ("uvloop", "importlib.metadata", *SERVER_MODULES[command]):
+        importlib.import_module(module)
 
     gc.collect()
     gc.freeze()
@@ -204,4 +236,4 @@ def _serve() -> None:
 
 
 if __name__ == "__main__":
-    _serve()
+    _serve(sys.argv[1])

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import json
-import subprocess
+import os
 import sys
 from contextlib import closing, contextmanager, suppress
 from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
+from pathlib import Path
 
 from testkit.ports import free_ports
+from tests.integration import forked
 from tests.integration.cluster_process import ClusterProcesses
 from tests.waiting import block_until
 
@@ -83,25 +85,17 @@ def serving(nodes, *flags, tls=None, prefix=()):
     """Runs the program. It must end well, and log no traceback."""
     server = Server(tls)
     log = server.log = nodes.directory / f"web-{server.address}.log"
-    command = [
-        sys.executable,
-        "-m",
-        "spillway.cli.main",
-        "web",
-        "--listen",
-        server.address,
-        "-a",
-        ",".join(nodes.addresses),
-        *flags,
-    ]
-    with log.open("w") as out, subprocess.Popen([*prefix, *command], stderr=out) as process:
-        server.process = process
-        try:
-            block_until(lambda: process.poll() is not None or server.answers("/livez"))
-            assert process.poll() is None, log.read_text()
-            yield server
-        finally:
-            process.terminate()
+    command = [*prefix, Path(sys.executable).with_name("spillway"), "web"]
+    command += ["--listen", server.address, "-a", ",".join(nodes.addresses), *flags]
+    log.write_text("")
+    process = server.process = forked.start_server([*map(str, command)], dict(os.environ), log)
+    try:
+        block_until(lambda: process.poll() is not None or server.answers("/livez"))
+        assert process.poll() is None, log.read_text()
+        yield server
+    finally:
+        process.terminate()
+        process.wait()
     assert process.returncode == 0 and "Traceback" not in log.read_text(), log.read_text()
 
 

@@ -28,7 +28,7 @@ LIMITED = [
     sys.executable,
     "-c",
     "import os, resource, sys; resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024)); "
-    "os.execv(sys.executable, sys.argv[1:])",
+    "os.execv(sys.argv[1], sys.argv[1:])",
 ]
 # With settings, and their receipt.
 HTTP2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000 000000040100000000")
