@@ -10,9 +10,12 @@ import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from itertools import accumulate
+from typing import TYPE_CHECKING
 
 import msgspec
-from spillway.client import LeasedRun
+
+if TYPE_CHECKING:  # The loader's child processes would take twice as long to start.
+    from spillway.client import LeasedRun
 
 # The deepest nesting of an embedded payload. A deeper one could fail a query over the archive, for
 # all tenants.
