@@ -79,33 +79,16 @@ type httpSettings interface {
 
 // originBound returns the credentials that a change of a destination or tenant would send to another origin. `shared` applies where a
 // tenant has no URL or value, and is nil for a destination.
-func (a *attribute) originBound(before, after httpSettings, shared *pb.HttpTarget, needs map[string]*pb.Need) []*attribute {
+func (a *attribute) originBound(before, after httpSettings, shared *pb.HttpTarget, policy *pb.DeliveryPolicy) []*attribute {
 	oldTokenURL, newTokenURL := before.GetOauth2().GetTokenUrl(), after.GetOauth2().GetTokenUrl()
 	switch {
 	case leavesOrigin(cmp.Or(before.GetUrl(), shared.GetUrl()), cmp.Or(after.GetUrl(), shared.GetUrl())),
-		leavesHost(before, after, shared, needs):
+		leavesHost(before, after, shared, policy):
 		return a.credentials()
 	case newTokenURL != "" && leavesOrigin(oldTokenURL, newTokenURL):
 		return []*attribute{a.child("http").child("oauth2")}
 	}
 	return nil
-}
-
-// leavesHost says whether a value that chooses a vendor's server, such as a subdomain, chooses another. It follows `changed_host` in the
-// broker's convert/host_values.py.
-func leavesHost(before, after httpSettings, shared *pb.HttpTarget, needs map[string]*pb.Need) bool {
-	for part, need := range needs {
-		server := func(settings httpSettings) string {
-			name := strings.TrimPrefix(part, "values.")
-			text := strings.TrimSpace(cmp.Or(settings.GetValues()[name], shared.GetValues()[name], need.GetDefault()))
-			return cmp.Or(originOf(text), strings.ToLower(text))
-		}
-		isOptional := need.Required != nil && !need.GetRequired()
-		if need.GetHost() && server(before) != server(after) && (server(before) != "" || isOptional) {
-			return true
-		}
-	}
-	return false
 }
 
 // checkRenewed returns *refused if the configuration has secrets among some credentials that it has not declared to be new.
@@ -161,7 +144,7 @@ func (r *managed) withoutOldCredentials(ctx context.Context, base *pb.Tenant, me
 		return nil, err
 	}
 	shared := destination.GetHttp()
-	left := r.schema.originBound(base.GetHttp(), message.(*pb.Tenant).GetHttp(), shared, destination.GetPolicy().GetNeeds())
+	left := r.schema.originBound(base.GetHttp(), message.(*pb.Tenant).GetHttp(), shared, destination.GetPolicy())
 	if r.schema.isLeftBehind(base, shared) && left == nil {
 		if left = r.schema.credentials(); !rotates(prior, plan) {
 			return nil, &refused{"http", fmt.Sprintf("the tenant's credentials were given for an earlier URL of the destination. Give those "+

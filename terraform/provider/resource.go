@@ -304,7 +304,7 @@ func (r *managed) updateOf(ctx context.Context, base proto.Message, config, prio
 	if !ok {
 		if before, ok := base.(*pb.Destination); ok && leavesCredentials(config) {
 			after := message.(*pb.Destination)
-			left := r.schema.originBound(before.GetHttp(), after.GetHttp(), nil, after.GetPolicy().GetNeeds())
+			left := r.schema.originBound(before.GetHttp(), after.GetHttp(), nil, after.GetPolicy())
 			err = r.schema.checkRenewed(left, config, prior, plan)
 		}
 		return values, message, err

@@ -34,7 +34,6 @@ from spillway.contract.limits import (
     CONCURRENCY_MAX,
     EXPRESSION_BYTES_MAX,
 )
-from spillway.contract.mapping.fields import level_of
 from spillway.contract.policy import (
     BYTES,
     CHOICE,
@@ -1094,11 +1093,7 @@ def levels(message: Any) -> dict[str, int]:
         for descriptor, value in message.ListFields()
         if descriptor.name in known and value is not False
     ):
-        found[field.name] = (
-            max(field.level, level_of(value))
-            if message.DESCRIPTOR.name == "HttpMapping"
-            else field.level
-        )
+        found[field.name] = field.level
         if field.kind in FIELDS:
             found |= {
                 f"{field.name}.{name}": level

@@ -24,24 +24,6 @@ _VALUE = re.compile(
     r"""(?<![\w.?])values\s*(?:\.\??\s*(\w+)\b(?!\s*\()|\[\??\s*["']([\w-]+)["']\s*\])|"""
     r"""'(?:\\.|[^'\\\n])*'|"(?:\\.|[^"\\\n])*"|//.*"""
 )
-# Matches a token. The group "name" is a variable or function, and "bound" a variable that the
-# expression declares itself.
-_TOKEN = re.compile(
-    r"""(?s)[rR](?:'{3}.*?'{3}|"{3}.*?"{3}|'[^']*'|"[^"]*")|('{3}|"{3}|'|")(?:\\.|[^\\])*?(?:\1|\Z)|//[^\n]*|"""
-    r"""\.\s*(?:bind|all|exists\w*|map|filter|opt\w*Map|sortBy)\s*\(\s*(?P<bound>\w+)|\.\s*(?:\?\s*)?\w+|"""
-    r"""(?P<name>message\.replay\b|\w+)"""
-)
-_OF_LEVEL_6 = frozenset(("now", "count", "message.replay", "textOf", "mapOf"))
-
-
-def level_of(text: str) -> int:
-    """Returns the feature level from which on dispatchers have all variables and functions in an
-    expression of a mapping."""
-    if not any(name in text for name in _OF_LEVEL_6):
-        return 1
-    tokens = list(_TOKEN.finditer(text))
-    free_names = {token["name"] for token in tokens} - {token["bound"] for token in tokens}
-    return 6 if _OF_LEVEL_6 & free_names else 1
 
 
 def variables_of(field: str, batched: bool) -> tuple[str, ...]:

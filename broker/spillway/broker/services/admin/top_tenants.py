@@ -70,8 +70,7 @@ class TopTenants:
     async def ListTopTenantsHere(
         self, request: pb.ListTopTenantsRequest, local: LocalShards
     ) -> pb.ListTopTenantsResponse:
-        """Adds up the shards of this node. A caller of version 0.5 names no shards, and needs to
-        know which ones are not counted."""
+        """Adds up the shards of this node."""
         destination, only_tenant, _ = subject_of_request(request)
         tops = [
             await self._top(shard, destination, only_tenant, local.seen) for shard in local.part

@@ -166,9 +166,7 @@ class EventNames:
                 shape for part in parts for shape in part.shapes
             ):
                 if is_shown(paths, tenant or "", shape):
-                    # A leader of version 0.7.0 returns shapes without outlines.
-                    partial = shape.outline_partial or not shape.outline
-                    sent.add(shape.outline or b"{}", partial=partial)
+                    sent.add(shape.outline, partial=shape.outline_partial)
         return sent
 
     async def shapes_of_all(self, source: str) -> pb.ListEventNamesResponse:

@@ -34,8 +34,7 @@ class LocalShards:
         context: Any = None,
     ) -> None:
         self.named = named
-        """The shards that the caller has named. For lists, nodes up to version 0.5 name none. Then
-        this is None, which means all."""
+        """The shards that the caller has named, or None for a call to the meta group's leader."""
         self._asked = range(1, count + 1) if named is None else named
         self.part = [
             leader for number in self._asked if (leader := shards.leading(number)) is not None

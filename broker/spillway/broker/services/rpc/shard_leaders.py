@@ -6,7 +6,7 @@ Such a call has two handlers. `ListThings` serves the client: it checks the requ
 passes nothing on. It serves the call on the peers' port.
 
 During a rolling upgrade, an older leader may not know a new call. Its shards are then missing, or
-the call fails, as `RequiredShards` says. And an older node that asks for a list may name no shards.
+the call fails, as `RequiredShards` says.
 
 Throughout, `here` is such a second handler, a part is one leader's response, and `seen` has the
 tenants that the client may see.

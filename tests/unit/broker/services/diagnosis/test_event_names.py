@@ -363,7 +363,7 @@ def test_whatever_is_listed_can_be_chosen(payload):
     text = filter_of(["other", name_of(payload)], "tenant == 'a'\n")
     assert (
         choice_in(text) == (["other", name_of(payload)], "tenant == 'a'\n")
-        and compile_filter(text).level == 6
+        and compile_filter(text).events
     )
     assert [
         passes([text], {}, tenant, "", "", sent)

@@ -465,7 +465,7 @@ class Steps:
         name = tenant.encode()
         state = led.state
         finder = self._finder(led, tenant, [erasure.WHOLE])
-        # A driver before 0.7.0 sends no STEP_REMOVE_SETTINGS.
+        # STEP_REMOVE_SETTINGS has done this, but settings may have been stored since.
         await self._remove_settings(led, tenant, order)
 
         retaining = state.retained.destinations()
