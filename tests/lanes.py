@@ -11,11 +11,14 @@ from __future__ import annotations
 import enum
 from collections import deque
 from functools import cached_property
+from typing import Any
 
+import pytest
 from xdist.scheduler import LoadGroupScheduling
 from xdist.workermanage import WorkerController
 
 NICENESS = 3  # of the processes that compute
+Batch = deque[str]  # keys of xdist's `workqueue`: that of a group, or those of a file's other tests
 
 
 class Lane(enum.Enum):
@@ -50,22 +53,39 @@ def place_of(test: str) -> tuple[Lane, int]:
 
 
 class Lanes(LoadGroupScheduling):
-    """Hands out tests by lane, and keeps those of an `xdist_group` together."""
+    """Hands out tests by lane, and keeps those of an `xdist_group` together.
+
+    A process also stays with a file, so that the nodes and caches which its tests share are made
+    only once. Others help with it only when no whole file is left.
+    """
+
+    def __init__(self, config: pytest.Config, log: Any) -> None:
+        super().__init__(config, log)
+        self._begun: dict[WorkerController, Batch] = {}
 
     @cached_property
-    def _lanes(self) -> dict[Lane, deque[str]]:
-        """Holds the keys of `workqueue`, each of a group or of a single test. xdist has put the
-        groups first, and they stay there: one that began late would hold up the end of the run."""
-        places = {key: place_of(next(iter(tests))) for key, tests in self.workqueue.items()}
-        keys = sorted(places, key=lambda key: (len(self.workqueue[key]) == 1, places[key][1]))
-        return {lane: deque(key for key in keys if places[key][0] is lane) for lane in Lane}
+    def _lanes(self) -> dict[Lane, deque[Batch]]:
+        """Groups come first, because nobody can help with one that began late."""
+        batches: dict[tuple[bool, Lane, int, str], Batch] = {}
+        for key, tests in self.workqueue.items():
+            test, is_single = next(iter(tests)), len(tests) == 1
+            name = test.partition("::")[0] if is_single else key
+            batches.setdefault((is_single, *place_of(test), name), deque()).append(key)
+        order = sorted(batches, key=lambda one: (one[0], one[2]))
+        return {lane: deque(batches[one] for one in order if one[1] is lane) for lane in Lane}
 
-    def _assign_work_unit(self, node: WorkerController) -> None:
-        # The tests that a crashed process leaves behind are in no lane, and run last.
+    def _next_batch(self, node: WorkerController) -> Batch:
         for lane in (lane_of_process(node.gateway.id), *Lane):
             if self._lanes[lane]:
-                self.workqueue.move_to_end(self._lanes[lane].popleft(), last=False)
-                break
+                return self._lanes[lane].popleft()
+        return max(self._begun.values(), key=len)
+
+    def _assign_work_unit(self, node: WorkerController) -> None:
+        if not self._begun.get(node):
+            self._begun[node] = self._next_batch(node)
+        # The tests that a crashed process had got are in no batch, and run last.
+        if batch := self._begun[node]:
+            self.workqueue.move_to_end(batch.popleft(), last=False)
         super()._assign_work_unit(node)
 
     def _reschedule(self, node: WorkerController) -> None:
