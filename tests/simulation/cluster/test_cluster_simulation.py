@@ -153,12 +153,12 @@ def test_test_events_are_stored_once_whatever_fails() -> None:
 
 @pytest.mark.parametrize(
     ("number", "applications"),
-    [(4, False), pytest.param(9, True, marks=pytest.mark.slow)],
+    [(13, False), pytest.param(9, True, marks=pytest.mark.slow)],
 )
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently
     there, and whatever seeds ran before. So a failure can be replayed. Compiled modules give the
-    same trace as interpreted ones. Seed 4 has dispatchers."""
+    same trace as interpreted ones. Seed 13 has dispatchers."""
     command = [sys.executable, "-m", "tests.simulation", "--seed", str(number), "--trace"]
     trace = subprocess.run(
         command,
