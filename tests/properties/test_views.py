@@ -40,10 +40,10 @@ class Stored:
         self.scan_back = rows.scan_back
 
     def scan(
-        self, start: bytes, end: bytes, limit: int | None = None
+        self, start: bytes, end: bytes, limit: int | None = None, cached: bool = True
     ) -> Iterator[tuple[bytes, bytes]]:
         """See GroupRows."""
-        return self.rows.scan(start, end, limit)
+        return self.rows.scan(start, end, limit, cached)
 
     def commit(self, checkpoint: Checkpoint) -> None:
         """See GroupRows."""

@@ -28,9 +28,9 @@ class CountingView(MemoryView):
         self.gets += 1
         return super().get(key)
 
-    def scan(self, *arguments):
+    def scan(self, *arguments, **options):
         self.scans += 1
-        return super().scan(*arguments)
+        return super().scan(*arguments, **options)
 
 
 class Store:

@@ -20,7 +20,9 @@ def backlog(monkeypatch: pytest.MonkeyPatch) -> tuple[Log, int, list[bytes]]:
     get, scan = log.view.get, log.view.scan
     monkeypatch.setattr(log.view, "get", lambda key: read.append(key) or get(key))
     monkeypatch.setattr(
-        log.view, "scan", lambda start, *rest: read.append(start) or scan(start, *rest)
+        log.view,
+        "scan",
+        lambda start, *rest, **options: read.append(start) or scan(start, *rest, **options),
     )
     return log, sequence, read
 
