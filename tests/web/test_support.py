@@ -286,6 +286,8 @@ def test_the_console_offers_support_only_what_it_may_do(page, hub):
         ("search", {"q": "nobody"}),
     ]:
         page.visit(name, token=hub.support, **subject)
+        if name == "source":  # It shows no sign of loading while it looks for held events.
+            expect(button(page, "Skip the event").first).to_be_visible()
         # Only the buttons that open the dialog of a change have this type.
         offered.update(page.locator('main button[type="button"]').all_inner_texts())
     assert offered == {
@@ -295,6 +297,8 @@ def test_the_console_offers_support_only_what_it_may_do(page, hub):
         "Replay",
         "Send again",
         "Send a test event",
+        "Skip the event",
+        "Skip all held events",
     }
     expect(page.get_by_role("link", name="Set up a customer")).to_have_count(0)
 
