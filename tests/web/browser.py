@@ -16,7 +16,7 @@ from playwright.sync_api import expect, sync_playwright
 
 from tests.web.server import SECONDS_MAX
 
-# The first has no windows around its pages, so it takes little more than half the CPU time.
+# The first has no windows around its pages, so it takes a quarter less CPU time.
 PROGRAMS = "chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"
 CHROMIUM = next(filter(None, map(shutil.which, PROGRAMS)), None)
 NEEDS_CHROMIUM = pytest.mark.skipif(
@@ -53,8 +53,6 @@ FLAGS = [
     "--disable-software-rasterizer",
     "--in-process-gpu",
     "--enable-features=NetworkServiceInProcess2",
-    # A page ends before optimized code or a compact heap would pay off.
-    "--js-flags=--no-opt --no-maglev --single-threaded-gc --min-semi-space-size=32",
     f"--disable-features={','.join(DISABLED)}",
 ]
 SCREENS = {"desk": (1280, "light"), "dark": (1280, "dark"), "phone": (360, "light")}
