@@ -77,7 +77,7 @@ SAYS = {
     "tail": "watching ",
     "serve": "serves ",
     "dev": "serves ",
-    "dispatch": "destinations=",
+    "dispatch": "delivers from ",
     "cluster": "cluster 'spillway'",
 }
 
