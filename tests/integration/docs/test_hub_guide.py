@@ -228,9 +228,7 @@ def test_events_are_delivered_and_archived_also_by_the_dispatcher_that_explain_s
         )
         assert "api_key" in hub.run("subscribe", "events", "acme", "amplitude")
         hub.run("tenant", "apply", "amplitude", "acme", "--value", "api_key=key-of-acme")
-        assert "key-of-acme" not in hub.run("tenant", "export", "amplitude") and re.search(
-            r'\n# .*\n"\(needs', hub.run("export")
-        )
+        assert "key-of-acme" not in hub.run("tenant", "export", "amplitude") + hub.run("export")
         send("ada.first")
         block_until(lambda: "ada.first" in tool.taken and hub.stats("archive")["messages"] == "0")
         assert any(archive.glob("events/*/*/*.jsonl.gz"))

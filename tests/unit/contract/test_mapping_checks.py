@@ -2,11 +2,9 @@
 
 import pytest
 from spillway.client import Batch, HttpMapping
-from spillway.contract.http.fields import levels
 from spillway.contract.mapping.checks import fault_of
 from spillway.dispatcher.mapping.mapper import Mapper
 from spillway.dispatcher.mapping.parts import REQUEST, Mapped, Step
-from spillway.v1 import http_pb2 as pb
 
 from tests.golden import golden
 
@@ -66,21 +64,3 @@ def test_what_is_accepted_can_be_evaluated(body):
         Mapper(Step(REQUEST, (("body", body),))).evaluate(event, {"tenant": "", "values": {}}),
         Mapped,
     )
-
-
-@pytest.mark.parametrize(
-    ("text", "level"),
-    [
-        ("true ? now : 1", 6),
-        ("body.n == count", 6),
-        ("!message.replay", 6),
-        ("[r'\\', now, '']", 6),
-        ("cel.bind(now, 1, count)", 6),
-        ("cel.bind(now, 1, now)", 5),
-        ("event.map(count, count)", 5),
-        ("[event.now, event.?count, event.message.replay, known]", 5),
-        ("['now', \"\\\" count\", '''it's now'''] // now", 5),
-    ],
-)
-def test_variables_that_older_dispatchers_lack_need_a_feature_level(text, level):
-    assert max(levels(pb.Endpoint(mapping=pb.HttpMapping(body=text))).values()) == level

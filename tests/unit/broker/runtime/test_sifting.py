@@ -96,6 +96,7 @@ async def test_a_large_backlog_goes_at_a_bounded_rate_and_holds_up_nobody(
     assert leader.totals("d").messages == 0
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("last", ["false", "headers.none == ''"])
 async def test_a_filter_that_searches_long_headers_ends_the_turn(
     leader: World, monkeypatch: pytest.MonkeyPatch, last: str
