@@ -50,6 +50,7 @@ class _NodeState:
     __slots__ = (
         "asked",
         "asked_turn",
+        "has_ended",
         "is_steady",
         "offered",
         "predicted",
@@ -64,6 +65,8 @@ class _NodeState:
         self.running = 0  # leases that are being worked on
         # Whether the last demand brought a lease, and none has gone unused since.
         self.is_steady = False
+        # Whether the node's stream has ended, and it has announced nothing since.
+        self.has_ended = False
         self.predicted = 0  # leases that may be there soon, and were not asked for
         self.asked_turn = 0  # when the node was asked last: grows with every demand
 
@@ -207,7 +210,8 @@ class Slots:
     def ready(self, node: str, destination: str, leases: int) -> None:
         """Notes how many leases of a destination a node has to give."""
         state = self._state_of(destination)
-        state.nodes[node].offered = leases
+        at_node = state.nodes[node]
+        at_node.offered, at_node.has_ended = leases, False
         self._requeue(state)
 
     def came(self, node: str, destination: str) -> None:
@@ -247,7 +251,8 @@ class Slots:
         if at_node.is_steady and more_may_follow:
             at_node.predicted += 1
             self._predicting[at_node] = None
-        at_node.is_steady = more_may_follow
+        # A node that is gone would never answer, so the slot would stay taken.
+        at_node.is_steady = more_may_follow and not at_node.has_ended
         state.is_withdrawing = False
         self._requeue(state)
 
@@ -262,6 +267,7 @@ class Slots:
                     False,
                     0,
                 )
+                at_node.has_ended = True
                 at_node.resolve_demands(asked)
                 self._take(state, -asked)
                 self._requeue(state)

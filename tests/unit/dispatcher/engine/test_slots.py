@@ -336,3 +336,17 @@ class Worlds(RuleBasedStateMachine):
 
 TestWorlds = Worlds.TestCase
 TestWorlds.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+
+
+def test_a_node_whose_stream_has_ended_is_not_asked_speculatively() -> None:
+    """It may be gone for good, and the demand would keep its slot for ever."""
+    slots = Slots(16)
+    slots.limit("d", 2)
+    slots.ready("gone", "d", 2)
+    assert slots.plan(16) == [Demand("gone", "d", 2)]
+    for _ in range(2):
+        slots.came("gone", "d")
+    slots.ended("gone")
+    for _ in range(2):
+        slots.done("gone", "d")
+    assert slots.plan(16) == [] and slots.taken("d") == 0
