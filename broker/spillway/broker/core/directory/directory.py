@@ -160,6 +160,7 @@ class Directory:
         self.restore_pauses: dict[Subject, RestorePause] = {}
         """The destinations that a restore still keeps paused."""
         self.archives: dict[str, ArchiveState] = {}  # by destination
+
         self.members: dict[str, Member] = {}
         # The latest demotion of each node, even if it has ended.
         self.demotions: dict[str, Demotion] = {}
@@ -171,6 +172,7 @@ class Directory:
         self.has_plans = False
         """Whether some tenant has had a tracking plan."""
         self.identity: Identity | None = None
+
         self.tokens: dict[str, Token] = {}
         self.token_ids: list[str] = []
         """The keys of `tokens`, sorted."""

@@ -155,12 +155,14 @@ class DryRun:
         move = given.move_credentials
         removals = destination_removals(before, wanted, self._now_ms() / 1000, move=move)
         check_removals("destination", removals, remove)
+
         wanted = replacement(self._sealer, before, wanted, remove, move=move)
         stored = stored_destination(
             _applied(copy, d.PutDestination("", 0, wanted, create=True, replace=True, etag=0)),
             wanted,
             0,
         )
+
         # The caller cannot compute sealed secrets, kept defaults and the like, so it gets
         # them as they would be stored.
         http = (

@@ -414,6 +414,7 @@ class Steps:
         erasures = led.state.erasures
         if orders and orders[0].digest == erasure.WHOLE:
             await self._remove_tenant(led, tenant, orders[0])
+
         results = iter(response.results)
         # Attempts that are stored within this block are redacted as they come, as `_redact` may
         # miss them.
@@ -431,6 +432,7 @@ class Steps:
                         ]
                         _add_wait(mark, max(led.state.now_ms, self._context.now_ms()), result)
                         result.ended_unix_ms = max(result.ended_unix_ms, mark.ended_ms)
+
         # A Raft log always keeps its last two entries. An empty one lets a scrub drop those that
         # name the user.
         await led.propose()

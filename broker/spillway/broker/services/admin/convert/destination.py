@@ -345,6 +345,7 @@ def _parse_needs(path: str, needs: Mapping[str, Any], most: int) -> dict[str, Ne
             raise RequestError(
                 f"{where}.host", "can be set only for values.NAME with secret = false; remove it"
             )
+
     choices = (choice for need in found.values() for choice in need.choices)
     choices_bytes = sum(len((choice.value + choice.label).encode()) for choice in choices)
     check_size(path, choices_bytes, CHOICES_BYTES_MAX, "bytes of choices")

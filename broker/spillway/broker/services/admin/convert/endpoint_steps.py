@@ -51,6 +51,7 @@ def deleted(
             f"{field}: an operator has set {', '.join(parts)}, and must delete this endpoint; you "
             "can disconnect it"
         )
+
     protections = Endpoint(
         drop_fields=endpoint.drop_fields,
         hash_fields=endpoint.hash_fields,
