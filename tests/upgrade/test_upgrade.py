@@ -207,7 +207,7 @@ async def test_an_upgrade_is_taken_back(previous: Release, cluster: Make) -> Non
 
 
 async def test_a_node_among_too_old_ones_can_go_back(previous: Release, cluster: Make) -> None:
-    """It refuses them, and writes nothing. Started all at once, the nodes raise their data."""
+    """It ends without having written anything. Started all at once, the nodes raise their data."""
     processes, held = cluster(), ["--feature-level-max", str(BASELINE - 1)]
     plain = {node_id: node.argv for node_id, node in processes.nodes.items()}
 
@@ -224,14 +224,11 @@ async def test_a_node_among_too_old_ones_can_go_back(previous: Release, cluster:
         assert await asyncio.to_thread(node.stop) == 0
         choose(node, old=False)
         node.start()
-
-        async def refuses() -> bool:
-            return "first upgrade every node to" in node.text()
-
-        await until(refuses, "n1 says what to do")
+        await ends(node, 3, "first upgrade every node to")
         await flows(flow)
         choose(node, old=True)
-        await exchange(processes, node)
+        node.start()
+        await asyncio.to_thread(processes.wait_ready, True)
         await flows(flow)
 
         for node in processes.nodes.values():

@@ -449,7 +449,14 @@ class App:
             return why
         levels = features.Range(peer.feature_min, peer.feature_max)
         if why := features.peer_refusal(self.node.meta.directory.level, levels):
-            return f"node {peer.node_id!r}: {why}"
+            why = f"node {peer.node_id!r}: {why}"
+            if not self.node.meta.feature(features.BASELINE):
+                # If it stayed, the old nodes would count it among their running replicas, and
+                # `cluster stoppable` would let the operator stop one of them.
+                self.host.fatal(
+                    StoreRefused(f"{why}. This node's old version can still open its data")
+                )
+            return why
         if peer.shard_count != self.config.shards:
             return (
                 f"node {peer.node_id!r} has {peer.shard_count} shards, and node "

@@ -59,7 +59,7 @@ EXTEND: Final = 7
 DISCARD: Final = 8  # a REJECT in a destination that keeps no dead letters
 EXPIRED: Final = 9  # the outcome of an expired lease; no entry contains it
 SKIP: Final = 10  # has another number in the public protocol
-HOLD: Final = 11  # likewise
+HOLD: Final = 11  # has another number there, too
 # The fates of a message: it stays, goes to the dead letters, is discarded, counts as
 # acknowledged, or is filtered out.
 KEEP, DEAD, GONE, DONE, FILTERED = range(5)
