@@ -498,6 +498,7 @@ class MetaRuntime:
         once a second."""
         if (
             self.leading
+            and self.feature(features.BASELINE)
             and not self._pending
             and self.directory.links.expired(now_ms - LINKS_LATE_MS, 1)
         ):

@@ -119,6 +119,7 @@ class TopologyView:
         # Until all members are known, the topology has only the cluster's identity.
         if not members.complete:
             return topology
+
         # Clients size their table of leaders by this. With 0 they ignore all shards below, and find
         # no leader.
         topology.shard_count = config.shards
@@ -136,6 +137,7 @@ class TopologyView:
                 state=node.state,
                 demoted=node.demoted,
             )
+
         for shard, replicas in sorted(self._placement.assignments().items()):
             topology.shards.add(
                 shard=shard,

@@ -128,6 +128,7 @@ class ReplayHandler:
         # before the first copy is made.
         if request.to_endpoint and not request.validate_only:
             await self.ReplayMessages(copy_with(request, validate_only=True), context)
+
         total = pb.ReplayMessagesResponse()
         seconds_left = None if request.validate_only else context.time_remaining()
         try:
@@ -147,6 +148,7 @@ class ReplayHandler:
                 "the replay is incomplete: it takes longer than the call's deadline allows. The "
                 f"messages replayed so far stay queued. Repeat the replay {_how_to_go_on(request)}"
             ) from None
+
         if total.refusal:
             raise _incomplete(request, total.refusal)
         note(messages=total.messages)

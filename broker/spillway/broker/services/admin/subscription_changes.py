@@ -276,6 +276,7 @@ class SubscriptionChanges:
                             f"{field}.http",
                             "needs a destination, and this target is a route; leave it out",
                         )
+
                     # `policy.needs` lists the values that each tenant supplies, such as an API key.
                     needs_settings = (
                         destination

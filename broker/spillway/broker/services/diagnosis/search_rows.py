@@ -338,6 +338,7 @@ class Sweep:
         # `search_leader` shares this dictionary among the sweeps of all its shards. It stops them
         # by its size, and reports its keys as the result.
         self._found = found
+
         # The kind of rows that the present stage reads.
         self._kind = b""
         # A uid's sequence as those rows encode it, or empty if they cannot have it.

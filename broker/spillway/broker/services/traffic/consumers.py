@@ -290,6 +290,7 @@ class ConsumerRegistry:
         buffer = registration.buffer
         proxy = registration.proxy
         consumer = buffer.consumer
+
         if proxy is not None:
             # This also registers the consumer with the local scheduler, and gives its first credit.
             proxy.start()

@@ -111,6 +111,7 @@ def violations(
         *_of_consumers(reports),
     ):
         subjects.setdefault((item, what), []).append(subject)
+
     found = [
         Violation(item, tuple(filter(None, names)), what)
         for (item, what), names in subjects.items()
