@@ -179,6 +179,9 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("a,b\r1,2", Form.TABLE, "line 1: .* CR line endings"),
         ("a\rb\r", Form.LINES, "line 1: .* CR line endings"),
         ("Report\na;b\n1;2", Form.TABLE, "line 2: .* only one name"),
+        ("Orders, May 2030\n\na,b\n1,2", Form.TABLE, "line 1: .* title"),
+        ("Our orders;2030\n;\na;b\n1;2", Form.TABLE, "line 1: .* title"),
+        ("a,b,c\nx,y,2\nTotal,,2.50", Form.TABLE, "line 3: .* sum"),
         ("a,b\n1,2\na,b\n3,4", Form.TABLE, "line 3: .* repeats the header"),
         ('{"id": "Zo\xeb"}', Form.EVENTS, "line 1: .* not UTF-8"),
         ('{"id": 1}\n{"i": 1}', Form.EVENTS, "line 2: .* no field 'id'"),
@@ -197,6 +200,8 @@ def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) ->
     ("content", "wanted"),
     [
         ('"a, b";c\n1,5;2', {"a, b": "1,5", "c": "2"}),
+        ('a b,c\n"Total",2\n\n', {"a b": "Total", "c": "2"}),
+        ("a,b\n\nTotal,Paris", {"a": "Total", "b": "Paris"}),
         ('a\t"b;c"\n1\t2', {"a": "1", "b;c": "2"}),
         ("a's;'b'\n'1;2'", {"a's": "'1", "'b'": "2'"}),
         ('a;"b\nc"\n1;2', {"a": "1", "b\nc": "2"}),

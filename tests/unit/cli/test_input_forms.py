@@ -118,7 +118,7 @@ def test_times_and_durations_that_say_what_they_are() -> None:
 
 def test_quotes_inside_values_and_empty_lines_anywhere(file: Path) -> None:
     """Only a quote at the start of a value opens one, also in the header."""
-    text = '\n,\nsize ",item\n\n1,24" monitor\n2,"a\n\n""b"", c"\n \n3",27" or 32"\n'
+    text = '\n,\nsize ",item\n1,24" monitor\n\n2,"a\n\n""b"", c"\n \n3",27" or 32"\n'
     assert [json.loads(one.payload) for one in records(file, text, Form.TABLE)] == [
         {'size "': "1", "item": '24" monitor'},
         {'size "': "2", "item": 'a\n\n"b", c'},
@@ -205,6 +205,7 @@ def test_tenants_as_csv() -> None:
     ]
     for text, says in (
         ("name,url\n,https://a.example", "line 2: name: missing"),
+        ("Our customers,2030\nname,url\na,b", "line 2: name: missing.* 'Our customers', '2030'"),
         ("name,weight\na,much", "line 2: weight: 'much'"),
         ("name,colour\na,red", "line 2: colour: unknown"),
         ("name,url,http\na,b,c", "another column"),

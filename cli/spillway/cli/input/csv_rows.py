@@ -23,6 +23,7 @@ CELL_CHARACTERS_MAX = 16 << 20
 _SNIFFED_CHARACTERS_MAX = 256  # the sniffer's time grows much faster than its input
 _ANY_DELIMITER = "".join(DELIMITERS)
 _DECLARED = re.compile(r"sep=(.)\n")  # the first line in which Excel is told the delimiter
+_TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum):?")  # as spreadsheets label it
 # Maps words in the errors of `csv` to their causes.
 _CAUSES = {
     "end of data": "an opening quote is never closed",
@@ -84,6 +85,8 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
     # raises no doubt, because ids such as "auth0|123" contain it.
     doubtful = ";\t" if is_guessed and len(cells) == 1 else ""
     header = _header(number, cells)
+    # A title may have as many cells as the table. Then only its words and the gap below it tell.
+    title_end = lines.number if " " in first.strip() else None
 
     found = []
     for number, cells in records:
@@ -94,6 +97,14 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
                 "that contain one need quotes, and the header must be the first line",
             )
         if any(cells) and lines.latest.strip():  # spreadsheets save emptied rows
+            if title_end is not None and number > title_end + 1:
+                raise InvalidArgument(
+                    f"line {title_end}",
+                    "this may be a title, because an empty row follows it; remove the title, or "
+                    "the empty row if this is the header",
+                )
+            title_end = None
+            _refuse_total(number, cells, lines.latest)
             found.append((number, _row(number, header, cells, delimiter)))
         if found and lines.has_run_out:  # so that rows from a pipe do not wait for later ones
             yield found
@@ -134,6 +145,19 @@ def _unquoted(characters: str, cells: list[str], line: str) -> str:
             if character in cell and cell in line and f'"{cell}"' not in line:
                 return character
     return ""
+
+
+def _refuse_total(number: int, cells: list[str], line: str) -> None:
+    label, *sums = filter(None, cells)
+    if (
+        _TOTAL.fullmatch(label.strip())
+        and f'"{label}"' not in line
+        and not any(character.isalpha() for cell in sums for character in cell)
+    ):
+        raise InvalidArgument(
+            f"line {number}",
+            f"the row looks like the sum of the others; remove it, or put {label} in double quotes",
+        )
 
 
 def _header(number: int, cells: list[str]) -> list[str]:
