@@ -25,7 +25,6 @@ NEEDS_CHROMIUM = pytest.mark.skipif(
 ROOT = Path(__file__).resolve().parents[2]
 MARKUP = "<img src=x onerror=alert(1)>\"'&amp;#?/%"
 SCRIPT = "</pre><script>alert(1)</script>\u202egpj.exe"
-OWN_URLS = ("http://127.0.0.1:", "https://127.0.0.1:", "data:")
 # Each new window would load two pages for its address bar, which takes CPU time. This list replaces
 # Playwright's own, so it repeats those of its features that matter here.
 DISABLED = (
@@ -71,17 +70,7 @@ def tab(browser, server, **context):
     from elsewhere."""
     made, wrong = browser.new_page(viewport={"width": 1280, "height": 800}, **context), []
     made.on("pageerror", lambda error: wrong.append(error))
-    made.on(
-        "console",
-        lambda said: (
-            said.text.startswith("Failed to load resource")
-            or said.type != "error"
-            or wrong.append(said.text)
-        ),
-    )
-    made.on(
-        "request", lambda request: request.url.startswith(OWN_URLS) or wrong.append(request.url)
-    )
+    made.on("console", lambda said: _is_fault(said) and wrong.append((said.text, said.location)))
 
     def visit(name="", token=server.token, **scope):
         made.goto(f"http://{server.address}/#/{name}?{urlencode({**scope, 'token': token})}")
@@ -92,6 +81,13 @@ def tab(browser, server, **context):
     yield made
     made.close()
     assert not wrong
+
+
+def _is_fault(said):
+    """The server may refuse a call. FLAGS give no other host an address, so a request to one shows
+    here, too. That is much cheaper than listening to each of a page's hundred requests."""
+    is_refusal = "Failed to load resource" in said.text and "ERR_NAME_NOT_RESOLVED" not in said.text
+    return said.type == "error" and not is_refusal
 
 
 def settled(page):
