@@ -1,7 +1,8 @@
 """Divides the tests among the stages of CI, and between `make test` and `make test-all`.
 
-`stage_of` gives each test exactly one stage, so CI runs no test twice and leaves none out. A new
-folder belongs to the stage `nodes` until HOMES says otherwise.
+`stage_of` gives each test of the product exactly one stage, so CI runs none twice and leaves none
+out. A new folder belongs to the stage `nodes` until HOMES says otherwise. Tests marked `checker`
+have no stage, because they test other tests, and no fault of the product fails only them.
 
 `pytest --stage NAME` runs a stage as CI does, with compiled or interpreted modules. pytest loads
 this plugin before `conftest.py`, which loads those modules.
@@ -12,6 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import Set
 from functools import cache
+from itertools import combinations
 from pathlib import Path
 
 import pytest
@@ -73,6 +75,8 @@ GO_TEST_SECONDS_MAX = 1200  # a test may have to fill Go's cache first
 
 def stage_of(test: str, marks: Set[str]) -> str | None:
     """Returns the stage of a test's id or file, or None if CI does not run it."""
+    if "checker" in marks:
+        return None
     stage = next(stage for path, stage in HOMES.items() if _is_below(test, path))
     if stage is not None and STAGES[stage] != "0" and "interpreted" in marks:
         stage = "interpreted"
@@ -83,7 +87,7 @@ def tier_of(test: str, marks: Set[str]) -> str | None:
     """Returns "quick" for the tests of `make test`, and "other" for those of `make test-all`."""
     if _is_below(test, "tests/release", "tests/go"):
         return None
-    return "quick" if _is_below(test, *QUICK) and "slow" not in marks else "other"
+    return "quick" if _is_below(test, *QUICK) and not marks & {"slow", "checker"} else "other"
 
 
 def marks_of(item: pytest.Item) -> set[str]:
@@ -95,7 +99,7 @@ def marks_of(item: pytest.Item) -> set[str]:
 @cache
 def _marks_named_in(file: Path) -> tuple[str, ...]:
     source = file.read_text()
-    return tuple(mark for mark in ("slow", "interpreted") if f"mark.{mark}" in source)
+    return tuple(mark for mark in ("slow", "checker", "interpreted") if f"mark.{mark}" in source)
 
 
 def _is_below(test: str, *paths: str) -> bool:
@@ -117,8 +121,8 @@ class Selection:
     def may_have_tests_of(self, file: Path) -> bool:
         name, named = file.relative_to(ROOT).as_posix(), _marks_named_in(file)
         tests = [name, *(test for test in QUICK if _is_below(test, name))]
-        combinations = [set(), set(named), *({mark} for mark in named)]
-        return any(self.has(test, marks) for test in tests for marks in combinations)
+        choices = [set(some) for n in range(len(named) + 1) for some in combinations(named, n)]
+        return any(self.has(test, marks) for test in tests for marks in choices)
 
     def pytest_ignore_collect(self, collection_path: Path, config: pytest.Config) -> bool | None:
         """Skips other files and folders. Importing all tests would cost each process half a

@@ -392,6 +392,7 @@ def test_histories_have_everything() -> None:
         assert found[kind] > 10, (kind, found)
 
 
+@pytest.mark.checker
 @pytest.mark.parametrize(
     "mutant",
     [
