@@ -1,8 +1,7 @@
 """Divides the tests among the stages of CI, and between `make test` and `make test-all`.
 
-`stage_of` gives each test of the product exactly one stage, so CI runs none twice and leaves none
-out. A new folder belongs to the stage `nodes` until HOMES says otherwise. Tests marked `checker`
-have no stage, because they test other tests, and no fault of the product fails only them.
+`stage_of` gives each test exactly one stage, so CI runs none twice, and leaves out only those that
+are marked `long`. A new folder belongs to the stage `nodes` until HOMES says otherwise.
 
 `pytest --stage NAME` runs a stage as CI does, with compiled or interpreted modules. pytest loads
 this plugin before `conftest.py`, which loads those modules.
@@ -75,7 +74,7 @@ GO_TEST_SECONDS_MAX = 1200  # a test may have to fill Go's cache first
 
 def stage_of(test: str, marks: Set[str]) -> str | None:
     """Returns the stage of a test's id or file, or None if CI does not run it."""
-    if "checker" in marks:
+    if "long" in marks:
         return None
     stage = next(stage for path, stage in HOMES.items() if _is_below(test, path))
     if stage is not None and STAGES[stage] != "0" and "interpreted" in marks:
@@ -87,7 +86,7 @@ def tier_of(test: str, marks: Set[str]) -> str | None:
     """Returns "quick" for the tests of `make test`, and "other" for those of `make test-all`."""
     if _is_below(test, "tests/release", "tests/go"):
         return None
-    return "quick" if _is_below(test, *QUICK) and not marks & {"slow", "checker"} else "other"
+    return "quick" if _is_below(test, *QUICK) and not marks & {"slow", "long"} else "other"
 
 
 def marks_of(item: pytest.Item) -> set[str]:
@@ -99,7 +98,7 @@ def marks_of(item: pytest.Item) -> set[str]:
 @cache
 def _marks_named_in(file: Path) -> tuple[str, ...]:
     source = file.read_text()
-    return tuple(mark for mark in ("slow", "checker", "interpreted") if f"mark.{mark}" in source)
+    return tuple(mark for mark in ("slow", "long", "interpreted") if f"mark.{mark}" in source)
 
 
 def _is_below(test: str, *paths: str) -> bool:

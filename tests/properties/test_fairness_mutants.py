@@ -14,7 +14,7 @@ from spillway.broker.core.scheduler.flows import ConsumerGroup, Destination, Flo
 
 from tests.properties import fairness
 
-pytestmark = [pytest.mark.checker, pytest.mark.interpreted]
+pytestmark = [pytest.mark.long, pytest.mark.interpreted]
 
 NEVER_MS = 1 << 50
 

@@ -16,7 +16,7 @@ from spillway.broker.core.scheduler.limits import Congestion, RateLimit
 from tests.properties import limits
 from tests.properties.scheduler_model import at_random
 
-pytestmark = [pytest.mark.checker, pytest.mark.interpreted]
+pytestmark = [pytest.mark.long, pytest.mark.interpreted]
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 

@@ -392,7 +392,7 @@ def test_histories_have_everything() -> None:
         assert found[kind] > 10, (kind, found)
 
 
-@pytest.mark.checker
+@pytest.mark.long
 @pytest.mark.parametrize(
     "mutant",
     [

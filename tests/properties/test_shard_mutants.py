@@ -40,7 +40,7 @@ from spillway.contract.hashing import PART
 
 from tests.properties.shard_world import QUEUES, World, cache_bytes, random_program
 
-pytestmark = [pytest.mark.checker, pytest.mark.interpreted]
+pytestmark = [pytest.mark.long, pytest.mark.interpreted]
 
 PROGRAMS = 60
 STEPS = 150

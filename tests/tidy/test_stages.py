@@ -57,7 +57,7 @@ def test_only_the_tests_of_a_built_release_are_in_no_stage():
         ("tests/unit/broker/test_probes.py::test", {"interpreted"}, "quick"),
         ("tests/unit/broker/test_probes.py::test", {"interpreted", "slow"}, "interpreted"),
         ("tests/simulation/dispatcher/test_new.py::test[1]@group", set(), "dispatcher"),
-        ("tests/simulation/raft/test_new.py::test", {"checker", "interpreted"}, None),
+        ("tests/simulation/raft/test_new.py::test", {"long", "interpreted"}, None),
         ("tests/webhooks/test_new.py::test", set(), "nodes"),
         ("tests/webhooks/test_new.py::test", {"interpreted"}, "interpreted"),
     ],

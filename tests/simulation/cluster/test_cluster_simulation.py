@@ -53,7 +53,7 @@ def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
     play(scene)
 
 
-@pytest.mark.checker
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", SEEN)
 def test_a_broken_invariant_is_seen(name: str) -> None:
@@ -121,14 +121,14 @@ def test_opt_outs_hold_and_are_counted_once_whatever_fails() -> None:
     assert World(1, OPTING_OUT).run()["copies opted out"]
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_an_ignored_opt_out_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("spillway.contract.opt_outs.read", lambda payload: None)
     with pytest.raises(Violation, match="opt-out"):
         World(1, OPTING_OUT).run()
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_ignored_categories_of_a_tenant_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "spillway.broker.services.traffic.route_targets.TargetChooser._tool",

@@ -37,7 +37,7 @@ def test_a_process_that_stalls_before_it_reconnects_gets_nobody_demoted(seed):
     assert not GrayWorld(seed, Plot(STALLED_RECONNECT, processes=2)).run()["demotions"]
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_latency_that_does_not_recover_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GrayWorld, "_has_given_up", lambda world, node_id: True)
     with pytest.raises(Violation, match="requests take"):

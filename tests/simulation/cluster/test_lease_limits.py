@@ -34,7 +34,7 @@ def test_a_limit_is_kept_and_used(load: Load, most: int) -> None:
     assert {run.shard for _, run in world.began[: 2 * load.events // 3]} == set(world.observers)
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_the_checker_notices_a_limit_without_permits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each process then takes at least one lease."""
     monkeypatch.setattr(PermitBorrower, "follow_cluster", lambda self: None)

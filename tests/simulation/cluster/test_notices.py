@@ -19,7 +19,7 @@ from tests.simulation.dispatcher.world import world_of
 QUIET = Options(nodes=1, seconds=4.0)
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_a_delivery_that_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
     """A tenant that works now and then must not be disabled."""
 
@@ -32,7 +32,7 @@ def test_a_delivery_that_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
         NoticeWorld(8, QUIET).run()
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_an_outage_that_is_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
     """The tenants of a shared URL that is down must not be told one by one."""
     monkeypatch.setattr(tenant_watch, "outages", lambda *_: {})

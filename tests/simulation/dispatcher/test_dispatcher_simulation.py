@@ -139,7 +139,7 @@ def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
     assert QuietWorld(0, SCENES[scene]).run()["requests"]
 
 
-@pytest.mark.checker
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", SEEN)
 def test_a_broken_rule_is_seen(name: str) -> None:

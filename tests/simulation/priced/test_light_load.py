@@ -17,7 +17,7 @@ def test_slow_and_failing_receivers_delay_no_event():
     assert waits.confirmed_p50 < 6 and waits.arrived_p50 < 7 and waits.arrived_p99 < 25, waits
 
 
-@pytest.mark.checker
+@pytest.mark.long
 def test_a_slow_start_beside_spare_time_would_be_noticed():
     """A tenant's second event would wait for the connection that its first one is using."""
     with patch.object(pool, "DISPATCHER_BUSY_PART", 0.0):

@@ -66,7 +66,7 @@ def test_no_noisy_neighbour_delays_quiet_customers(name):
     assert not found.missed, str(found)
 
 
-@pytest.mark.checker
+@pytest.mark.long
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name):
     trouble, setting, *patches = MUTANTS[name]

@@ -37,7 +37,7 @@ def test_the_scenes_of_the_mutations_pass_without_them(scene: str) -> None:
     play(scene)
 
 
-@pytest.mark.checker
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", SHOWN)
 def test_a_missing_rule_is_seen(name: str) -> None:

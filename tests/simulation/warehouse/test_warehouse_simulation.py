@@ -86,7 +86,7 @@ def test_the_script_passes_without_a_mutation() -> None:
     assert _play()["rows erased"]
 
 
-@pytest.mark.checker
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize("checker", MUTATIONS)
 def test_a_wrong_watermark_cursor_erasure_or_count_is_seen(checker: str) -> None:
