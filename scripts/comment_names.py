@@ -13,6 +13,7 @@ one of these holds:
 from __future__ import annotations
 
 import ast
+import gc
 import io
 import re
 import subprocess
@@ -153,6 +154,7 @@ def missing(source: Source, names: Names) -> Iterator[tuple[int, str]]:
 
 def main() -> int:
     """Prints the names that do not exist. Returns 1 if there is one."""
+    gc.disable()  # All syntax trees are kept, and walking them again would double the time.
     listed = subprocess.run(
         ["git", "ls-files", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
