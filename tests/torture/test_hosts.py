@@ -16,6 +16,7 @@ from tests.torture.network_faults import Bad, Delay, Pair
 from tests.torture.test_torture import strike
 
 
+@pytest.mark.long
 def test_a_sick_host_loses_nothing(tmp_path: Path) -> None:
     """Nothing is lost or reordered when a leader's packets are late or get lost, when one peer does
     not hear it, or its disk is slow."""

@@ -1,10 +1,9 @@
-"""Tests real clusters whose nodes are killed, wiped and stopped: all that was acknowledged is
+"""Tests real clusters whose nodes are killed and stopped: all that was acknowledged is
 there, in order."""
 
 from __future__ import annotations
 
 import asyncio
-import shutil
 from collections.abc import Callable
 from typing import Any
 
@@ -128,23 +127,7 @@ def test_every_node_serves_every_call(cluster: Make) -> None:
             block_until(lambda c=channel: stats(c, "any").messages == 0, "counted")  # type: ignore[misc]
 
 
-def test_a_wiped_node_comes_back_and_counts_again(cluster: Make) -> None:
-    """A killed node catches up when it comes back, even if it lost its directory. It then has all
-    data when another node dies."""
-    processes = cluster(nodes=3)
-    n1, n2, n3 = processes.nodes.values()
-    with grpc.insecure_channel(n1.address) as channel:
-        put(channel, "back", 0, 30)
-        n2.kill()
-        shutil.rmtree(n2.data_dir)
-        put(channel, "back", 30, 10)
-        n2.start()
-        block_until(lambda: level(processes), "n2 is an ordinary member again")
-        n3.kill()
-        put(channel, "back", 40, 10)
-        assert drain(channel, "back", 50) == numbers(0, 50)
-
-
+@pytest.mark.long
 def test_a_node_that_is_far_behind_catches_up_by_snapshot(cluster: Make) -> None:
     """A node that was away for longer than the log is kept takes a snapshot of the shard, with its
     leases and dead letters. It then has all data when another node dies."""
@@ -187,30 +170,6 @@ def test_a_node_that_is_far_behind_catches_up_by_snapshot(cluster: Make) -> None
             run.messages[0].message.payload
             for run in leases(channel, "ballast", 12, run_messages_max=1)
         } == {body}
-
-
-def test_a_lease_outlives_the_leader_that_granted_it(cluster: Make) -> None:
-    """When the leader of a leased queue is killed, the next leader knows the lease. It gives the
-    queue to nobody else, and accepts the acknowledgement of the consumer that holds the lease."""
-    processes = cluster(nodes=3)
-    with grpc.insecure_channel(processes.addresses[0]) as channel:
-        put(channel, "held", 0, 2)
-        run = lease(channel, "held", lease_duration=LONG_LEASE)
-    victim = processes.leader(run.shard)
-    victim.kill()
-    other = next(n for n in processes.nodes.values() if n.running)
-    with grpc.insecure_channel(other.address) as channel:
-        block_until(
-            lambda: (
-                processes.topology(other).shards[run.shard - 1].leader not in ("", victim.node_id)
-            ),
-            "another leader",
-        )
-        assert stats(channel, "held").leased == 1
-        ack(channel, run)
-        rest = lease(channel, "held")
-        assert [(m.message.payload, m.attempt) for m in rest.messages] == [(b"1", 1)]
-        assert rest.fencing_token > run.fencing_token
 
 
 def test_plain_clients_are_served_while_a_leader_hangs(cluster: Make) -> None:

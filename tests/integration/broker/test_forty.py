@@ -17,6 +17,7 @@ EACH = 10
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 async def test_forty_processes_survive_deaths(tmp_path: Path) -> None:
     """Forty processes survive the death of some, and of a whole node. No send fails, and every
     message arrives once and in order."""

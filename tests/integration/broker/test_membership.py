@@ -97,6 +97,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
         assert (await client.cluster.status()).problems == ()
 
 
+@pytest.mark.long
 async def test_all_nodes_are_restarted_one_by_one(cluster: Make) -> None:
     """In a rolling restart each node hands over its leaderships, comes back with its data, and gets
     them back."""
@@ -112,6 +113,7 @@ async def test_all_nodes_are_restarted_one_by_one(cluster: Make) -> None:
             await until(back, f"{node.node_id} is back")
 
 
+@pytest.mark.long
 async def test_a_cluster_of_one_grows(cluster: Make) -> None:
     """A cluster of one node can grow to several, with three replicas of everything. Even the first
     node can then leave."""
@@ -228,6 +230,7 @@ async def test_a_node_that_was_away_finds_its_cluster_or_its_end(cluster: Make) 
         await ended(moved)
 
 
+@pytest.mark.long
 async def test_a_cluster_is_founded_with_more_nodes_than_voters(cluster: Make) -> None:
     """Seven of eight nodes vote in the meta group, and the eighth is a learner. It still is after a
     restart."""
