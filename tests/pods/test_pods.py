@@ -111,6 +111,7 @@ def all_alive(cluster: Kubelet) -> bool:
     return all(cluster.probe(pod, "livenessProbe") == "SERVING" for pod in cluster.pods.values())
 
 
+@pytest.mark.long
 @with_own_cluster
 def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Image) -> None:
     """A cluster can start as one pod, to try it out, and grow when further pods join. Each uses the
@@ -132,6 +133,7 @@ def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Ima
         assert (hook.returncode, code) == (0, 0)
 
 
+@pytest.mark.long
 @with_own_cluster
 def test_users_of_the_platforms_choice(
     tmp_path_factory: pytest.TempPathFactory, image: Image
@@ -522,6 +524,7 @@ def test_a_pod_is_replaced_by_one_at_another_address(cluster: Kubelet) -> None:
     assert got.split() == [str(n) for n in range(50)]
 
 
+@pytest.mark.long
 @with_shared_cluster
 def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> None:
     """While another node is away, the stop hook waits, says what for, and gives up in time. Nodes
@@ -550,6 +553,7 @@ def test_probes_and_the_stop_hook_while_others_are_away(cluster: Kubelet) -> Non
     cluster.await_ready(again, cluster.start(third.name))
 
 
+@pytest.mark.long
 @with_shared_cluster
 def test_scaling_up_and_down(cluster: Kubelet) -> None:
     """One more pod joins and gets shards. It is drained, removed and ends, and cannot return with
