@@ -209,23 +209,17 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
         made.close()
 
 
-@pytest.mark.parametrize(
-    "case",
-    [
-        case
-        for case in CASES
-        if not INSTALLED or not CUSTOM & {one["kind"] for one in render(CASES[case])}
-    ],
-)
+@pytest.mark.parametrize("case", CASES)
 def test_everything_is_taken(api: Api, case: str) -> None:
     """The API server accepts every object of the chart, and every pod that its controllers would
-    create, in a namespace for restricted pods."""
+    create, in a namespace for restricted pods. It knows no custom resources."""
     values = CASES[case]
     if "extraContainers" in values:  # these containers are not restricted
         values = {**values, "extraContainers": []}
     objects = render(values, namespace=NAMESPACE)
     for one in objects:
-        api.try_out(one)
+        if one["kind"] not in CUSTOM:
+            api.try_out(one)
     for template in pod_templates(objects):
         pod = copy.deepcopy(template)
         pod["metadata"] = {**pod["metadata"], "name": "pod"}
@@ -354,7 +348,7 @@ def tagged(tag: str, **more: Any) -> Values:
     return complete({"image": {"tag": tag}, **more})
 
 
-@pytest.mark.parametrize("tool", ["helm", "rendering"])
+@pytest.mark.parametrize("tool", [pytest.param("helm", marks=pytest.mark.long), "rendering"])
 def test_a_rollout_stops_no_node_while_another_is_down(api: Api, tool: str) -> None:
     """That holds at its start and halfway. It goes on by itself afterwards, and what a bad value or
     an old one broke can be repaired."""

@@ -31,7 +31,8 @@ from tests.helm.chart import PATH, Values, chart, complete, find, golden_refusal
 
 ROOT = PATH.parents[1]
 utils.schema_contents = cache(utils.schema_contents)  # otherwise it reads megabytes for each object
-KUBERNETES = ("1.27", "1.32", "1.37")
+FLAGS = parser()
+KUBERNETES = ("1.27", "1.37")  # the oldest and the newest
 CUSTOM = {"Certificate", "HTTPRoute", "PodMonitor", "PrometheusRule", "ServiceMonitor"}
 ISSUER = {
     "certManager": {
@@ -375,9 +376,25 @@ CASES: dict[str, Values] = {
         ],
     },
 }
+# Together, these have every program of the chart, and nearly every object.
+BROAD_CASES = (
+    "all in one step",
+    "a bridge",
+    "a restore",
+    "backups",
+    "dispatcher that scales, over tls",
+    "metrics",
+    "records from Kafka",
+    "scrubs and expiry",
+    "web behind a gateway",
+    "web behind an ingress",
+)
+OTHER_CASES = sorted(CASES.keys() - BROAD_CASES)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [*BROAD_CASES, *(pytest.param(case, marks=pytest.mark.long) for case in OTHER_CASES)]
+)
 def test_lint(case: str) -> None:
     """Helm's own linter finds nothing wrong with the newest Kubernetes, which has deprecated the
     most. No template of these cases depends on the version, so one shows the oldest."""
@@ -459,25 +476,41 @@ def test_scrapes_may_have_a_token() -> None:
 # What nodes are told
 
 
-def files(values: Values, tmp_path: Path) -> Iterator[tuple[int, Path]]:
-    """Yields (ordinal, file) of every node's settings."""
+def texts(values: Values) -> Iterator[tuple[int, str]]:
+    """Yields (ordinal, text) of every node's settings."""
     objects = render(values)
     name = find(objects, "StatefulSet")["metadata"]["name"]
     for file, text in find(objects, "ConfigMap", name)["data"].items():
-        path = tmp_path / file
-        path.write_text(text)
-        yield int(re.fullmatch(rf"{name}-(\d+)\.toml", file)[1]), path  # type: ignore[index]
+        yield int(re.fullmatch(rf"{name}-(\d+)\.toml", file)[1]), text  # type: ignore[index]
+
+
+def files(values: Values, tmp_path: Path) -> Iterator[tuple[int, Path]]:
+    """Yields (ordinal, file) of every node's settings."""
+    for ordinal, text in texts(values):
+        (path := tmp_path / f"{ordinal}.toml").write_text(text)
+        yield ordinal, path
+
+
+@pytest.fixture(scope="module")
+def taken_settings() -> dict[str, Any]:
+    """Keeps what the broker has made of each text, because most are the same in many cases."""
+    return {}
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_broker_takes_the_settings(case: str, tmp_path: Path) -> None:
+def test_the_broker_takes_the_settings(
+    case: str, taken_settings: dict[str, Any], tmp_path: Path
+) -> None:
     """The broker accepts the settings that the chart writes for every node that there may ever
     be."""
     values = CASES[case]
     founders = values.get("founders", 3)
-    names, flags = {}, parser()
-    for ordinal, path in files(values, tmp_path):
-        config = settings(vars(flags.parse_args(["--config", str(path)])), {})
+    names = {}
+    for ordinal, text in texts(values):
+        if text not in taken_settings:
+            (path := tmp_path / f"{ordinal}.toml").write_text(text)
+            taken_settings[text] = settings(vars(FLAGS.parse_args(["--config", str(path)])), {})
+        config = taken_settings[text]
         names[ordinal] = config.node_id
         if ordinal >= founders:
             assert config.join and not config.peers and config.advertise

@@ -10,7 +10,7 @@ import helm_python
 import pytest
 
 from tests.helm.chart import PATH, Object, Values, find, render
-from tests.helm.test_chart import CASES, NEW_CASES
+from tests.helm.test_chart import BROAD_CASES, CASES, NEW_CASES, OTHER_CASES
 from tests.upgrade.release import LAST, ROOT, write_source
 
 MAY_CHANGE = {
@@ -56,7 +56,9 @@ def without_chance(objects: list[Object]) -> list[Object]:
     return [one for one in objects if one["kind"] != "Secret"]
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize(
+    "case", [*BROAD_CASES, *(pytest.param(case, marks=pytest.mark.long) for case in OTHER_CASES)]
+)
 def test_values_of_the_last_release_may_be_reused(reusing: helm_python.Chart, case: str) -> None:
     """`helm upgrade --reuse-values` works: values that are newer than the installation get their
     defaults."""
