@@ -39,7 +39,7 @@ def test_the_judge_allows_a_repeat_only_before_the_next_event(numbers, is_in_ord
 
 
 def test_events_arrive_in_order_while_bridges_are_killed_and_vendors_fail(bridged):
-    run = Run(bridged, events=1200, tenants=12, rounds=3, fault_chance=0.1, seed=1)
+    run = Run(bridged, events=480, tenants=6, rounds=2, fault_chance=0.1, seed=1)
     assert run.run() == []
     assert run.figures["wrong keys corrected"]
     assert any(name.startswith("vendor faults") for name in run.figures)

@@ -37,34 +37,21 @@ def values_of(recipe):
     return {name: PUBLIC.get(name, f"{SECRET}-{name}") for name in recipe.blanks}
 
 
-def write_all(tofu):
+def write_recipes(tofu, names=None):
     tofu.write(
         destination={
             one.name: {"name": one.name, "recipe": one.name, "recipe_values": values_of(one)}
             for one in recipes()
+            if names is None or one.name in names
         }
     )
 
 
 async def test_every_recipe_is_stored_as_the_command_line_stores_it(tofu, client):
-    write_all(tofu)
-    tofu.apply()
-    for recipe in recipes():
-        (wanted,) = load_destinations(
-            recipe.path, read_filled(recipe.path, values_of(recipe))
-        ).values()
-        assert compared(await client.admin.get_destination(recipe.name), wanted, False) == (
-            "unchanged",
-            {},
-        )
-    assert tofu.plan() == {}
-    assert (
-        SECRET.encode() not in tofu.stored_bytes()
-        and tofu.state()["destination.slack"]["nack_policy"] == "block_until"
-    )
-
     # A state and a node that have an older recipe, and a change by hand.
     names, admin = ["slack", "amplitude", "kinesis"], client.admin
+    write_recipes(tofu, names)
+    tofu.apply()
     slack, amplitude, kinesis = before = list((await admin.get_destinations(names)).values())
     await admin.update_destination(
         replace(slack, http=replace(slack.http, mapping=replace(slack.http.mapping, filter="true")))
@@ -89,6 +76,23 @@ async def test_every_recipe_is_stored_as_the_command_line_stores_it(tofu, client
     assert [replace(one, etag="") for one in (await admin.get_destinations(names)).values()] == [
         replace(one, etag="") for one in before
     ]
+
+    write_recipes(tofu)
+    tofu.apply()
+    for recipe in recipes():
+        (wanted,) = load_destinations(
+            recipe.path, read_filled(recipe.path, values_of(recipe))
+        ).values()
+        assert compared(await client.admin.get_destination(recipe.name), wanted, False) == (
+            "unchanged",
+            {},
+        )
+    assert tofu.plan() == {}
+    assert (
+        SECRET.encode() not in tofu.stored_bytes()
+        and tofu.state()["destination.slack"]["nack_policy"] == "block_until"
+    )
+
     tofu.import_again()
     assert tofu.plan() == {}
     assert tofu.import_again(generate=True) == {}
@@ -102,7 +106,8 @@ async def test_recipes_hold_where_secrets_are_sealed(provider, secure, tmp_path)
         SPILLWAY_TOKEN=ADMIN_TOKEN,
         SPILLWAY_TLS_CA=secure.trust["tls_ca"],
     )
-    write_all(tofu)
+    # Their secrets are in a URL, a header, values and an OAuth application.
+    write_recipes(tofu, ["clickhouse", "amplitude", "mixpanel", "hubspot"])
     tofu.apply()
     assert tofu.plan() == {} and SECRET.encode() not in tofu.stored_bytes()
     async with Client(secure.addresses, token=ADMIN_TOKEN, **secure.trust) as client:
@@ -254,7 +259,7 @@ async def test_the_guide_offers_the_catalog_as_the_command_line_does(provider, s
     (example,) = (block.text for block in guide if "spillway_catalog" in block.text)
     # Each resource takes a moment, so this offers only one category.
     (tofu.folder / "catalog.tf").write_text(
-        example.replace("if !", 'if tool.category == "Marketing automation" && !')
+        example.replace("if !", 'if tool.category == "Customer success and support" && !')
     )
     application = {"bridge": BRIDGE, "client_id": "app", "client_secret": SECRET}
     intercom = {"name": "intercom", "recipe": "catalog/intercom", "recipe_values": application}
@@ -262,12 +267,13 @@ async def test_the_guide_offers_the_catalog_as_the_command_line_does(provider, s
     tofu.apply()
     assert tofu.plan() == {} and SECRET.encode() not in tofu.stored_bytes()
 
-    category = catalog.selected(categories=["Marketing automation"])
+    category = catalog.selected(categories=["Customer success and support"])
     entries = [one for one in category if not one.application]
     async with Client(secure.addresses, token=ADMIN_TOKEN, **secure.trust) as client:
         stored = await client.admin.get_destinations(catalog.names())
         route = await client.admin.get_route("events")
     assert {target.destination for target in route.targets} == {one.name for one in entries}
+    assert 1 < len(entries) < len(category)
     assert "sealed:" in stored["intercom"].http.oauth2.client_secret
     for entry in entries:
         wanted, found = (
