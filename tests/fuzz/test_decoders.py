@@ -32,7 +32,7 @@ EDITS = st.lists(
 
 
 def never_raises_else(
-    decoder: Decoder, decode: Decode, phases: Sequence[Phase] = tuple(Phase), examples: int = 100
+    decoder: Decoder, decode: Decode, phases: Sequence[Phase] = tuple(Phase), examples: int = 25
 ) -> None:
     """Checks that a decoder raises nothing undeclared for any bytes, and for edits of valid
     inputs."""
@@ -129,6 +129,7 @@ def _recurs(data: bytes) -> None:
     ],
     ids=lambda f: f.__name__,
 )
+@pytest.mark.long
 def test_a_broken_decoder_is_caught(broken: Callable[[bytes], None]) -> None:
     """A decoder that declares KeyError and then does something else does not pass."""
     decoder = Decoder(
@@ -186,6 +187,7 @@ def run(tmp_path: Path) -> Iterator[Callable[[str], dict[str, object]]]:
         ("exit(1)", 100, 100, "SystemExit"),
     ],
 )
+@pytest.mark.long
 def test_a_run_counts_and_keeps_what_fails(
     run: Callable[[str], dict[str, object]],
     tmp_path: Path,

@@ -21,6 +21,7 @@ def test_tenants_get_their_weights(tenants: int, weights: list[float], slots: in
     fairness.tenants_get_their_weights(Scheduler, tenants, weights, slots)
 
 
+@pytest.mark.long
 def test_a_hundred_thousand_tenants_take_turns() -> None:
     """With very many tenants, nobody is served twice before everybody was served once."""
     fairness.a_hundred_thousand_tenants_take_turns(Scheduler)
@@ -48,7 +49,14 @@ def test_keys_are_no_advantage(slots: int) -> None:
 
 @pytest.mark.parametrize("where", ["tenant", "destination"])
 @pytest.mark.parametrize(
-    ("hanging", "working", "slots"), [(1, 1, 16), (1, 1, 100), (3, 7, 40), (9, 1, 40), (19, 1, 100)]
+    ("hanging", "working", "slots"),
+    [
+        (1, 1, 16),
+        pytest.param(1, 1, 100, marks=pytest.mark.long),
+        (3, 7, 40),
+        (9, 1, 40),
+        pytest.param(19, 1, 100, marks=pytest.mark.long),
+    ],
 )
 def test_hanging_ones_have_no_more_than_their_share(
     where: str, hanging: int, working: int, slots: int
@@ -62,15 +70,15 @@ def test_hanging_ones_have_no_more_than_their_share(
     ("where", "slots", "hold", "hanging", "use", "seed"),
     [
         ("tenant", 16, 50.0, 1, 0.4, 5),
-        ("tenant", 16, 50.0, 1, 0.4, 6),
+        pytest.param("tenant", 16, 50.0, 1, 0.4, 6, marks=pytest.mark.long),
         ("tenant", 8, 50.0, 1, 0.3, 6),
-        ("tenant", 16, 200.0, 1, 0.4, 6),
-        ("tenant", 100, 50.0, 1, 0.4, 7),
-        ("tenant", 100, 500.0, 1, 0.4, 6),
+        pytest.param("tenant", 16, 200.0, 1, 0.4, 6, marks=pytest.mark.long),
+        pytest.param("tenant", 100, 50.0, 1, 0.4, 7, marks=pytest.mark.long),
+        pytest.param("tenant", 100, 500.0, 1, 0.4, 6, marks=pytest.mark.long),
         ("tenant", 100, 500.0, 3, 0.2, 7),
-        ("destination", 16, 50.0, 1, 0.4, 6),
-        ("destination", 8, 50.0, 1, 0.3, 5),
-        ("destination", 100, 500.0, 3, 0.2, 7),
+        pytest.param("destination", 16, 50.0, 1, 0.4, 6, marks=pytest.mark.long),
+        pytest.param("destination", 8, 50.0, 1, 0.3, 5, marks=pytest.mark.long),
+        pytest.param("destination", 100, 500.0, 3, 0.2, 7, marks=pytest.mark.long),
         ("tenant", 100, 500.0, 1, 0.02, 0),
         ("destination", 8, 50.0, 1, 0.3, 2),
         ("destination", 48, 50.0, 2, 0.05, 1),

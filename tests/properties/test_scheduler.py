@@ -733,7 +733,9 @@ def test_nothing_is_lost_and_nothing_waits_in_vain(steps: list[Step]) -> None:
     checked.finish()
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize(
+    "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 40))]
+)
 def test_long_interleavings(seed: int) -> None:
     """The same holds for 600 random calls."""
     draw = random.Random(seed)

@@ -32,7 +32,9 @@ def test_any_order_of_calls(credits: tuple[int, int], steps: list[tuple[int, int
     modelled.finish()
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize(
+    "seed", [*range(15), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(15, 60))]
+)
 def test_long_orders_of_calls(seed: int) -> None:
     """The same holds for 600 random calls."""
     at_random(seed, 600)

@@ -32,6 +32,7 @@ def test_events_pass_from_kafka_to_a_replay_and_erased_ones_do_not_whatever_fail
     )
 
 
+@pytest.mark.long
 def test_such_a_seed_is_a_run() -> None:
     """It gives the same trace in another process, where sets are ordered differently."""
     trace = subprocess.run(

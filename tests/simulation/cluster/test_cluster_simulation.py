@@ -21,7 +21,7 @@ from tests.simulation.cluster.world import Options, World
 from tests.simulation.dispatcher.world import world_of
 
 ROOT = Path(__file__).parents[3]
-SEEDS = (0, 2, 14, 17, 23, 26, 27)  # `make sim` runs thousands
+SEEDS = (2, 14, 17, 23, 26, 27)  # `make sim` runs thousands
 SHORT_SEED = 14
 
 
@@ -39,7 +39,7 @@ def test_the_seeds_have_each_kind_of_fault_and_load() -> None:
         assert {bool(getattr(options, load)) for options in drawn} == {False, True}, load
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", [*SEEDS, pytest.param(0, marks=pytest.mark.long)])
 def test_a_cluster_keeps_its_promises_whatever_fails(seed: int) -> None:
     """A cluster keeps the promises I1 to I7 under every fault. Once the faults end, everything is
     delivered."""
@@ -156,7 +156,7 @@ def test_test_events_are_stored_once_whatever_fails() -> None:
 
 @pytest.mark.parametrize(
     ("number", "applications"),
-    [(13, False), pytest.param(9, True, marks=pytest.mark.slow)],
+    [(13, False), pytest.param(9, True, marks=pytest.mark.long)],
 )
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently

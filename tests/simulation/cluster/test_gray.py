@@ -14,8 +14,8 @@ from tests.simulation.cluster.violation import Violation
     [
         Plot("slow disk", hits_meta_leader=True, another_dies=True),
         Plot("slow link", processes=2),
-        Plot("little CPU"),
-        Plot("one-way cut"),
+        pytest.param(Plot("little CPU"), marks=pytest.mark.long),
+        pytest.param(Plot("one-way cut"), marks=pytest.mark.long),
         Plot(UNNOTICED_CUT),
     ],
     ids=lambda plot: plot.fault,
@@ -32,7 +32,7 @@ def test_a_node_that_works_hard_is_spared(monkeypatch: pytest.MonkeyPatch) -> No
         GrayWorld(1, Plot("hard work")).run()
 
 
-@pytest.mark.parametrize("seed", [1, 3])
+@pytest.mark.parametrize("seed", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_a_process_that_stalls_before_it_reconnects_gets_nobody_demoted(seed):
     assert not GrayWorld(seed, Plot(STALLED_RECONNECT, processes=2)).run()["demotions"]
 

@@ -19,7 +19,7 @@ from tests.simulation.cluster.violation import Violation
 @pytest.mark.parametrize(
     ("load", "most"),
     [
-        (Load(limit=2), 2),
+        pytest.param(Load(limit=2), 2, marks=pytest.mark.long),
         (Load(limit=15), 15),
         (Load(tenant_limit=1, tenants=3, on_demand=False), 3),
         (Load(limit=2, tenant_limit=1, tenants=3), 2),

@@ -46,6 +46,7 @@ def test_the_endpoints_keep_up_on_a_slow_network() -> None:
     assert NoticeWorld(8, replace(QUIET, delay=0.2)).run()["tenants disabled"] >= len(DEAD)
 
 
+@pytest.mark.long
 def test_a_seed_does_not_depend_on_those_before_it():
     """Its tenants have filters, which a process compiles once."""
     worlds = [world_of(39983093), world_of(39983093)]

@@ -21,7 +21,7 @@ BYTES = {"bytes_max": 200_000}
     ("policy", "dead"),
     [
         ({"retention": BYTES}, False),
-        ({"retention": BYTES}, True),
+        pytest.param({"retention": BYTES}, True, marks=pytest.mark.long),
         ({"tenant_retention": BYTES}, True),
         ({"retention": {"age_max": {"seconds": 4}}}, False),
     ],

@@ -26,7 +26,10 @@ from tests.simulation.dispatcher.world import (
 )
 
 
-@pytest.mark.parametrize("seed", [4, 7, 10, 13, 16])
+@pytest.mark.parametrize(
+    "seed",
+    [4, pytest.param(7, marks=pytest.mark.long), 10, pytest.param(13, marks=pytest.mark.long), 16],
+)
 def test_dispatchers_deliver_in_order_whatever_fails(seed: int) -> None:
     """Under every fault, events reach their receivers in order, and only those that failed alone
     become dead letters."""
@@ -38,7 +41,14 @@ def test_dispatchers_deliver_in_order_whatever_fails(seed: int) -> None:
     assert bool(counts["events skipped"]) == (seed % SEALED_EVERY == MAPPED_LEFT)
 
 
-@pytest.mark.parametrize(("seed", "pairs"), [(61, 0), (151, 0), (181, 1)])
+@pytest.mark.parametrize(
+    ("seed", "pairs"),
+    [
+        pytest.param(61, 0, marks=pytest.mark.long),
+        pytest.param(151, 0, marks=pytest.mark.long),
+        (181, 1),
+    ],
+)
 def test_slots_are_used_and_neighbours_unharmed(seed: int, pairs: int) -> None:
     """Runs large scenes without faults: an outage, a receiver of finite capacity, and a run of bad
     events beside healthy tenants."""
@@ -63,6 +73,7 @@ def test_a_users_events_are_held_and_released() -> None:
     assert not failures and counts["held events released"]
 
 
+@pytest.mark.long
 @pytest.mark.interpreted
 def test_a_quick_tenant_that_begins_to_hang_takes_few_requests(
     monkeypatch: pytest.MonkeyPatch,
@@ -86,7 +97,9 @@ def test_a_quick_tenant_that_begins_to_hang_takes_few_requests(
     assert with_rule > 1.02 * healthy_events()
 
 
-@pytest.mark.parametrize("broken", [False, pytest.param(True, marks=pytest.mark.interpreted)])
+@pytest.mark.parametrize(
+    "broken", [False, pytest.param(True, marks=[pytest.mark.long, pytest.mark.interpreted])]
+)
 def test_a_slow_tenant_gets_its_share_of_the_requests_and_not_of_the_leases(
     broken: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

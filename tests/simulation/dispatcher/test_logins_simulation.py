@@ -32,6 +32,7 @@ class _Replaced(LoginWorld):
 
 
 @pytest.mark.parametrize("seed", [LOGINS_FIRST, PARKING])
+@pytest.mark.long
 def test_the_scene_of_the_mutants_passes_without_them(seed: int) -> None:
     assert _Replaced(seed).run()["applications killed"]
 
@@ -42,6 +43,7 @@ def test_no_refresh_token_is_sent_twice_whatever_fails() -> None:
     assert counts["refresh tokens rotated"] > 3 and counts["runs with dispatchers"]
 
 
+@pytest.mark.long
 def test_dispatchers_that_ignore_the_stored_tokens_are_seen(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -57,6 +59,7 @@ def test_tokens_that_end_without_a_401_are_renewed() -> None:
     assert counts["access tokens ended early"] == 6
 
 
+@pytest.mark.long
 def test_dispatchers_that_keep_a_token_that_parks_are_seen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(EarlyRenewal, "suspect", lambda *_: None)
     with pytest.raises(Violation) as raised:

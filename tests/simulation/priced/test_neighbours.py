@@ -56,11 +56,16 @@ MUTANTS = {  # each with the row that shows it
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name == "flood" else pytest.mark.slow) for name in ROWS]
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.slow if name == "all" else pytest.mark.long)
+        for name in ROWS
+    ],
 )
 def test_no_noisy_neighbour_delays_quiet_customers(name):
     """A row has as many nodes as its mutant. The others have one, which takes half the time, and
-    meet three nodes in the row `all`. `make sim-priced` runs every row with both."""
+    meet three nodes in the row `all`. CI runs only that row, which has every kind of troublemaker.
+    `make sim-priced` runs every row with both."""
     nodes = next((setting.nodes for shown, setting, *_ in MUTANTS.values() if shown == name), 1)
     found = row(name, Setting(nodes))
     assert not found.missed, str(found)

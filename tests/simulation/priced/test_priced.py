@@ -16,7 +16,7 @@ from tests.simulation.priced.rule import Felt, Run, felt, heavy_part, missed
 from tests.simulation.priced.world import PricedWorld
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_repeats() -> None:
     first, again, other = (
         measure(Setting(nodes=3, seed=seed, seconds=1), [], 10) for seed in (1, 1, 2)

@@ -24,7 +24,10 @@ def _run(seeds: range) -> None:
             ) from error
 
 
-@pytest.mark.parametrize("first", range(0, 40, BATCH))
+@pytest.mark.parametrize(
+    "first",
+    [0, *(pytest.param(first, marks=pytest.mark.long) for first in range(BATCH, 40, BATCH))],
+)
 def test_nothing_is_lost_whatever_fails(first: int) -> None:
     """Under every fault, nothing acknowledged is lost and replicas agree. Once the faults end, the
     cluster goes on. `make sim-raft` runs more seeds."""

@@ -93,6 +93,21 @@ def test_a_new_tenant_leaves_as_many_leases_aside_as_are_asked_for_ahead(
     assert names(list(iter(lambda: line.take(16, ahead, 0.0), None))) == "n" * requests
 
 
+@pytest.mark.parametrize(
+    ("behind", "seconds", "started"), [("", 0.0, "hhhhh"), ("", 0.1, ""), ("aaaaa", 0.0, "aaaaa")]
+)
+def test_a_quick_tenant_with_a_large_share_stops_if_it_hangs_or_others_wait(
+    behind: str, seconds: float, started: str
+) -> None:
+    """Three of eight requests are one and a half times the share of one of four tenants."""
+    line, now = after(8, 0.01)
+    line_of("habc" * 2 + "h" * 8 + behind, now, line)
+    for lease in list(iter(lambda: line.take(8, 0, now), None)):
+        line.end(lease)
+    assert names([line.take(8, 0, now) for _ in range(3)]) == "hhh"
+    assert names(list(iter(lambda: line.take(8, 0, now + seconds), None))) == started
+
+
 def test_a_slow_tenant_is_not_held_back_while_requests_are_plenty() -> None:
     line, now = after(4, 0.01)
     for tenant in "q" + 15 * "s":
