@@ -32,7 +32,7 @@ ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/local/bin:/usr/bin:/
 @pytest.mark.parametrize("name", sorted(WITH_COMMANDS - RUN_ELSEWHERE))
 def test_a_page_says_what_happens(tmp_path: Path, name: str) -> None:
     """The page's commands print what it says, and its programs pass mypy."""
-    page = Page(DOCS / name, tmp_path, warm_commands.first_in(ENVIRONMENT))
+    page = Page(DOCS / name, tmp_path, warm_commands.first_in(ENVIRONMENT, servers=True))
     if any("$ node " in block.text for block in page.blocks) and not shutil.which("node"):
         pytest.skip("Node.js is not installed: apt-get install nodejs")
     if any("curl " in block.text for block in page.blocks) and not shutil.which("curl"):

@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from testkit.ports import free_ports
+from tests.integration import warm_commands
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.doc_page import ROOT
 from tests.waiting import block_until
@@ -100,19 +101,11 @@ def test_the_first_event(
     directory.mkdir()
     argv = express_app(directory) if framework == "express" else python_app(framework, port)
     address = cluster().addresses[0]
-    environment = {
-        "SPILLWAY_ADDRESS": address,
-        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
-    }
+    environment = warm_commands.first_in({**os.environ, "SPILLWAY_ADDRESS": address}, servers=True)
     log = tmp_path / "receiver.log"
     with (
         running(argv, directory if framework == "express" else APPS, log, {"PORT": str(port)}),
-        running(
-            [sys.executable, "-m", "spillway.cli.main", "dispatch"],
-            ROOT,
-            tmp_path / "dispatcher.log",
-            environment,
-        ),
+        running(["spillway", "dispatch"], ROOT, tmp_path / "dispatcher.log", environment),
     ):
         block_until(lambda: listens(port), log.read_text)
         for command in commands():
@@ -123,7 +116,7 @@ def test_the_first_event(
                 text=True,
                 timeout=60,
                 check=False,
-                env={**os.environ, **environment},
+                env=environment,
             )
             assert done.returncode == 0, f"{typed}: {done.stderr}"
         block_until(lambda: _ARRIVED.search(log.read_text()), log.read_text)

@@ -14,6 +14,7 @@ from contextlib import suppress
 import pytest
 
 from testkit.ports import free_ports
+from tests.integration import warm_commands
 from tests.integration.doc_page import ROOT, blocks, checkout
 from tests.waiting import block_until
 from tests.web.server import Server
@@ -135,7 +136,8 @@ def test_make_run_needs_nothing_but_a_checkout(tmp_path):
 )
 def test_the_server_refuses_to_start_and_says_why(flags, said):
     done = subprocess.run(
-        [sys.executable, "-m", "spillway.cli.main", "web", *flags],
+        ["spillway", "web", *flags],
+        env=warm_commands.first_in(os.environ, servers=True),
         capture_output=True,
         text=True,
         timeout=60,
