@@ -248,7 +248,12 @@ def test_sigterm_lets_commands_finish_what_is_under_way(run: Run) -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    [("dev", "--help"), ("--version",), ("config",), ("destination", "list", "-o", "json")],
+    [
+        ("dev", "--help"),
+        pytest.param(("--version",), marks=pytest.mark.long),
+        pytest.param(("config",), marks=pytest.mark.long),
+        ("destination", "list", "-o", "json"),
+    ],
 )
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_a_closed_pipe_ends_a_command_silently(

@@ -90,7 +90,15 @@ def express_app(directory: Path) -> list[str]:
     return [node, "express_app.js"]
 
 
-@pytest.mark.parametrize("framework", ["examples/receiver.py", "fastapi", "flask", "express"])
+@pytest.mark.parametrize(
+    "framework",
+    [
+        "examples/receiver.py",
+        "flask",
+        pytest.param("fastapi", marks=pytest.mark.long),
+        pytest.param("express", marks=pytest.mark.long),
+    ],
+)
 def test_the_first_event(
     cluster: Callable[..., ClusterProcesses], tmp_path: Path, framework: str
 ) -> None:
