@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -16,6 +17,7 @@ from spillway.client import Client
 
 from testkit import signals
 from testkit.ports import free_ports
+from tests.integration import forked
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.waiting import until
 
@@ -37,11 +39,29 @@ def running(address: str, env: dict[str, str], *words: str) -> Iterator[None]:
         try:
             yield
         finally:
-            children = signals.children_of(program.pid)
-            program.kill()
-            for pid in children:
-                with suppress(ProcessLookupError):
-                    os.kill(pid, signal.SIGKILL)
+            _kill(program)
+
+
+@contextmanager
+def dispatching(address: str, env: dict[str, str], directory: Path) -> Iterator[None]:
+    """Runs a dispatcher of this version. It is forked, and so starts cheaper than by `running`."""
+    command = [str(Path(sys.executable).with_name("spillway")), "dispatch", "--address", address]
+    log = directory / "dispatcher.log"
+    program = forked.start_server(command, os.environ | env, log)
+    try:
+        yield
+    finally:
+        _kill(program)
+        print(log.read_text(errors="replace"))
+
+
+def _kill(program: forked.Forked | subprocess.Popen[bytes]) -> None:
+    children = signals.children_of(program.pid) if program.poll() is None else []
+    program.kill()
+    for pid in children:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    program.wait()
 
 
 @asynccontextmanager

@@ -74,12 +74,17 @@ def exclusive(known: Known) -> Iterator[None]:
         yield
 
 
+def group_of(known: Known) -> pytest.MarkDecorator:
+    """Keeps the tests of a release in one process, as they share its addresses."""
+    return pytest.mark.xdist_group(f"at-{known.version}")
+
+
 def since(level: int) -> pytest.MarkDecorator:
     """Runs a test for each release from a feature level on, as its argument `known`."""
     return pytest.mark.parametrize(
         "known",
         [
-            pytest.param(one, id=one.version, marks=pytest.mark.xdist_group(f"at-{one.version}"))
+            pytest.param(one, id=one.version, marks=group_of(one))
             for one in RELEASES
             if one.level >= level
         ],

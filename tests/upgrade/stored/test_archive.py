@@ -11,7 +11,7 @@ from spillway.client import Client, DeliveryPolicy, Destination, HttpTarget
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import Receiver
-from tests.upgrade.processes import SPILLWAY, drained, running
+from tests.upgrade.processes import SPILLWAY, dispatching, drained, running
 from tests.upgrade.release import Known, Release
 from tests.upgrade.stored.recordings import pack, since, unpack
 
@@ -52,7 +52,7 @@ async def test_an_archive_is_replayed(known: Known, tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         stack.callback(processes.end)
         await asyncio.to_thread(processes.start)
-        stack.enter_context(running(address, {}, "dispatch"))
+        stack.enter_context(dispatching(address, {}, tmp_path))
         await stack.enter_async_context(receiver.server)
         client = await stack.enter_async_context(Client(address))
         http = HttpTarget(str(receiver.server.make_url("/")), allow_private_addresses=True)

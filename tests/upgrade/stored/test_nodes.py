@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,17 +11,22 @@ import grpc
 import pytest
 from spillway.broker.core.features import BASELINE, LEVEL_MAX
 
-from tests.upgrade.processes import at_level, running
-from tests.upgrade.release import Known
+from tests.upgrade.processes import at_level, dispatching
+from tests.upgrade.release import LAST, RELEASES, Known
 from tests.upgrade.stored.contents import PARTS, Part
 from tests.upgrade.stored.installation import Installation, installed
-from tests.upgrade.stored.recordings import Notes, clock_of, since, unpack
+from tests.upgrade.stored.recordings import Notes, clock_of, group_of, since, unpack
 from tests.waiting import until
 
 # These fields of responses describe the running cluster, and not what it has stored. For
 # example, only a leader's memory has the last failure, and knows which queues are ready.
 NOT_STORED = {"acked_per_second", "consumers", "leases_limit", "feature_level", "cursor"}
 NOT_STORED |= {"queues_ready", "queues_waiting", "last_failure", "stuck_since_time"}
+OPENINGS = {
+    "one node": ("one-node", 1, ["n1"]),
+    "three nodes": ("three-nodes", 3, ["n1", "n2", "n3"]),
+    "one of three stays dead": ("three-nodes", 3, ["n2", "n3"]),
+}
 
 
 def differences(old: Any, new: Any, path: str) -> list[str]:
@@ -54,20 +60,23 @@ async def check(site: Installation, notes: Notes) -> None:
 
     await until(is_the_same, lambda: "\n".join(found), 30)
     async with site.client() as client:
-        with running(site.address, site.env, "dispatch"):
+        with dispatching(site.address, site.env, site.directory):
             await asyncio.gather(*(Part(site, client, name, notes).go_on() for name in PARTS))
 
 
-@since(1)
-@pytest.mark.parametrize(
-    ("recording", "size", "alive"),
-    [
-        ("one-node", 1, ["n1"]),
-        ("three-nodes", 3, ["n1", "n2", "n3"]),
-        ("three-nodes", 3, ["n2", "n3"]),
-    ],
-    ids=["one node", "three nodes", "one of three stays dead"],
-)
+def openings() -> Iterator[Any]:
+    """CI opens the single node of every release, and the clusters of the oldest and the newest."""
+    for name, (recording, size, alive) in OPENINGS.items():
+        for known in RELEASES:
+            marks = [group_of(known)]
+            if size > 1 and known not in (RELEASES[0], LAST):
+                marks.append(pytest.mark.long)
+            yield pytest.param(
+                known, recording, size, alive, id=f"{name}-{known.version}", marks=marks
+            )
+
+
+@pytest.mark.parametrize(("known", "recording", "size", "alive"), list(openings()))
 async def test_data_directories_open_whole(
     known: Known, recording: str, size: int, alive: list[str], tmp_path: Path
 ) -> None:
