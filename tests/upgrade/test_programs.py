@@ -111,6 +111,7 @@ def test_programs_of_a_release_are_typed(released: Path) -> None:
     assert not checked.returncode, checked.stdout
 
 
+@pytest.mark.long
 def test_a_client_that_breaks_programs_is_found(
     released: Path, address: str, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 
+import pytest
 from spillway.broker.core.features import BASELINE, LEVEL_MAX, SINCE
 from spillway.client import (
     Client,
@@ -180,6 +181,7 @@ async def test_a_cluster_is_upgraded_node_by_node(previous: Release, cluster: Ma
     await ends(newcomer, 2, "the cluster refused to let this node join: feature_max: " + too_low)
 
 
+@pytest.mark.long  # In CI, test_hub_life.py and test_hidden_fields.py take nodes back.
 async def test_an_upgrade_is_taken_back(previous: Release, cluster: Make) -> None:
     """A setting can hold a cluster of this version at the previous release's feature level. Its
     nodes then write nothing that the previous release cannot read. So they can be replaced by it
