@@ -39,6 +39,7 @@ def test_the_declarations_and_the_list_are_up_to_date():
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 def test_an_upgrade_shows_its_changes_and_fails_if_it_harms_tenants(tmp_path):
     """The committed files stand for the package's previous version, so the test edits those."""
     shutil.copytree(FOLDER, tmp_path / "bridge", ignore=shutil.ignore_patterns("node_modules"))

@@ -106,7 +106,10 @@ def test_a_release_that_is_gone(tmp_path: Path) -> None:
 
 
 @needs_promtool
-@pytest.mark.parametrize("name", ["q", "queue-spillway", "prod"])
+@pytest.mark.parametrize(
+    "name",
+    ["prod", *(pytest.param(one, marks=pytest.mark.long) for one in ("q", "queue-spillway"))],
+)
 def test_a_release_of_any_name(tmp_path: Path, name: str) -> None:
     """Nodes and dispatchers that are down are reported, whatever names they and their jobs have."""
     groups = rules({"fullnameOverride": name})

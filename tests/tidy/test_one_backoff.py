@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 
 import pytest
 
@@ -19,6 +20,8 @@ NO_BACKOFFS = {  # modules that double something else
 def doubles(source: str) -> bool:
     """Returns whether code assigns something its own double, or raises two to a variable power. Two
     may be a constant of the module."""
+    if not re.search(r"[*=][\s(]*2\b|\b2(\.0*)?[\s)]*\*", source):  # parsing takes much longer
+        return False
     tree = ast.parse(source)
     twos = {"2", "2.0"}
     twos |= {

@@ -35,6 +35,7 @@ BREAKS = (
 )
 
 
+@pytest.mark.long
 def test_a_change_that_breaks_the_protocol_is_found(tmp_path: Path) -> None:
     """That is a field with another number, and a call that is changed or gone."""
     public = shutil.copytree(FOLDER.parent / "protos", tmp_path / "protos") / "spillway/v1"

@@ -10,6 +10,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from tests import golden
 from tests.checkout import ROOT, SOURCES
 
@@ -97,6 +99,7 @@ def test_every_entry_has_its_file_of_tests() -> None:
     assert golden.stored() and not [*filter(golden.is_orphan, golden.stored())]
 
 
+@pytest.mark.long
 def test_the_golden_file_is_exact(tmp_path: Path) -> None:
     """A missing, different, surplus or stale entry fails, and one flag mends each, also with
     several processes."""
