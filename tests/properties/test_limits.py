@@ -42,7 +42,10 @@ def test_a_changed_policy_is_kept_at_once() -> None:
     limits.a_changed_policy_is_kept_at_once(Scheduler)
 
 
-@pytest.mark.parametrize("capacity", [2, 5, 10, 30])
+@pytest.mark.parametrize(
+    "capacity",
+    [2, pytest.param(5, marks=pytest.mark.long), pytest.param(10, marks=pytest.mark.long), 30],
+)
 def test_the_adaptive_limit_finds_what_an_endpoint_takes(capacity: int) -> None:
     """The adaptive limit finds what an endpoint accepts at a time, and goes away when it accepts
     everything."""

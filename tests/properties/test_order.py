@@ -359,7 +359,7 @@ def told(cluster: Cluster) -> Counter[str]:
     return found + cluster.kinds
 
 
-@pytest.mark.parametrize("cache", [0, 1_000, 1 << 20])
+@pytest.mark.parametrize("cache", [pytest.param(0, marks=pytest.mark.long), 1_000, 1 << 20])
 @given(seed=st.integers(0, 1 << 32), steps=st.sampled_from([20, 60, 150]))
 def test_order_holds_whatever_happens(cache: int, seed: int, steps: int) -> None:
     """Whatever happens, first deliveries and acknowledgements of a queue come in the order of

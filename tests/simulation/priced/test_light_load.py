@@ -12,8 +12,9 @@ from tests.simulation.priced.light_load import measure
 pytestmark = pytest.mark.slow
 
 
-def test_slow_and_failing_receivers_delay_no_event():
-    waits = measure(nodes=3)
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.long)])
+def test_slow_and_failing_receivers_delay_no_event(nodes):
+    waits = measure(nodes)
     assert waits.confirmed_p50 < 6 and waits.arrived_p50 < 7 and waits.arrived_p99 < 25, waits
 
 

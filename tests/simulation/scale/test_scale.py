@@ -51,6 +51,7 @@ def test_the_production_job_reaches_all_its_destinations():
     assert found["us_per_copy_by_work"]["mapping"] > 0 and found["per_copy"]["handshakes"] > 0
 
 
+@pytest.mark.long
 def test_a_large_cluster_merges_a_tenants_events_although_the_recipe_has_no_wait(monkeypatch):
     setting = Setting("production", processes=6, shards=12, rate=20, tenants=10, lead_in=1.5)
     monkeypatch.setattr(on_demand, "SCATTERED_PROCESSES", 5)
