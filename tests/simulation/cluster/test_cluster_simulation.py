@@ -156,7 +156,10 @@ def test_test_events_are_stored_once_whatever_fails() -> None:
 
 @pytest.mark.parametrize(
     ("number", "applications"),
-    [(13, False), pytest.param(9, True, marks=pytest.mark.long)],
+    [
+        pytest.param(13, False, marks=pytest.mark.slow),
+        pytest.param(9, True, marks=pytest.mark.long),
+    ],
 )
 def test_a_seed_is_a_run(number: int, applications: bool) -> None:
     """A seed gives exactly the same trace in every process, even if sets are ordered differently

@@ -100,6 +100,7 @@ def test_bad_input_is_named_before_a_node_is_called(command_line, arguments, hin
     assert code == 2 and hint in said and "hush" not in said
 
 
+@pytest.mark.slow
 def test_the_whole_catalog_meets_the_checklist_and_leaves_the_recipes_their_names():
     assert checklist(*map(new, catalog.names())) == {}
     assert not {one.name for one in recipes()} & set(catalog.names())

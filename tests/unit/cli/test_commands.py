@@ -232,6 +232,7 @@ def test_deliveries_says_what_its_list_lacks(run: Run, state: AdminState) -> Non
     assert run("deliveries", "--id", "evt")[0] == 4
 
 
+@pytest.mark.slow
 def test_no_text_of_users_steers_the_terminal(run: Run, state: AdminState) -> None:
     """Tables, JSON and errors escape whatever a broker sends as names, reasons, headers or
     payloads."""

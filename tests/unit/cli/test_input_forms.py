@@ -131,6 +131,7 @@ def test_quotes_inside_values_and_empty_lines_anywhere(file: Path) -> None:
 @given(
     st.lists(st.lists(st.text('a",;\n', min_size=1), min_size=2, max_size=2)), st.sampled_from(",;")
 )
+@pytest.mark.slow
 def test_what_pythons_csv_writes_is_read(cells: list[list[str]], delimiter: str) -> None:
     """Whatever quotes and line ends the values have."""
     out = io.StringIO()

@@ -59,6 +59,7 @@ async def test_nothing_is_acknowledged_that_nobody_gets() -> None:
         assert (await typed("spillway consume d -n 1 <&- 2>&-", **environment)).stdout == "one\n"
 
 
+@pytest.mark.slow
 async def test_closed_input() -> None:
     """Closed input is an error, and not taken for an empty one."""
     async with serving() as (cluster, _):
@@ -120,6 +121,7 @@ def script() -> ModuleType:
     return load("cli_page")
 
 
+@pytest.mark.slow
 def test_help_fits_80_columns(
     script: ModuleType, command_line: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:

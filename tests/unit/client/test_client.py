@@ -290,6 +290,7 @@ def test_produce_and_consume_on_the_command_line(
         assert run(capsys, "produce", "d", "--header", "x")[0] == 2
 
 
+@pytest.mark.slow
 def test_destinations_and_status_on_the_command_line(capsys: pytest.CaptureFixture[str]) -> None:
     """Commands print tables for people and JSON for programs, and their exit codes are for
     scripts."""

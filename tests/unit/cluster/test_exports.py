@@ -197,6 +197,7 @@ async def test_few_run_at_once(made: Made, monkeypatch: pytest.MonkeyPatch) -> N
     sending.close()
 
 
+@pytest.mark.slow
 async def test_broken_ones_are_kept_within_bounds(
     made: Made, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ class Frozen(PeerServiceServicer):
         await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 async def test_a_node_calls_again_when_a_peer_fell_silent_in_the_middle_of_a_frame(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -89,6 +90,7 @@ def sender(store: StateStore) -> GrpcTransport:
     return GrpcTransport(lambda: hello("b"), "c", "b", {}, export)
 
 
+@pytest.mark.slow
 async def test_a_snapshot_goes_on_over_a_new_connection(tmp_path: Path) -> None:
     """The sender loses its port in the middle of a snapshot and serves at another one. No chunk is
     sent twice, although the state has changed meanwhile."""
@@ -130,6 +132,7 @@ async def test_a_snapshot_goes_on_over_a_new_connection(tmp_path: Path) -> None:
     target.close()
 
 
+@pytest.mark.slow
 async def test_a_sender_that_vanishes_ends_the_fetch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

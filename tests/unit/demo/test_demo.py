@@ -156,6 +156,7 @@ def test_events_can_be_read(tmp_path: Path, count: int) -> None:
         )
 
 
+@pytest.mark.slow
 def test_events_are_realistic() -> None:
     """The full set has calls of all three kinds, unique ids, times that only grow, 200 tenants of
     very different sizes, and users with enough events each for order to matter."""

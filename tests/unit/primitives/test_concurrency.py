@@ -72,6 +72,7 @@ def test_a_receiver_that_has_become_slower_whatever_its_load_gets_as_many_again(
     assert limits(lambda chance, _, now: (0.3 if now < 3 else 1.5, None, 0, True), 80.0)[0] == 2048
 
 
+@pytest.mark.slow
 def test_a_sender_that_is_short_of_cpu_time_does_not_blame_the_receiver():
     def lag(now):
         return 0.06 if now % 1.0 > 0.5 else 0.0

@@ -638,6 +638,7 @@ async def test_a_call_that_makes_a_secret_is_repeated_only_if_it_had_no_effect(
     assert len(calls) == (8 if repeated else 4)
 
 
+@pytest.mark.slow
 async def test_a_call_that_makes_a_secret_is_repeated_if_it_reached_no_node() -> None:
     (port,) = free_ports(1)
     async with Client(f"127.0.0.1:{port}") as client:

@@ -389,6 +389,7 @@ async def test_a_lease_that_cannot_be_extended_is_reported() -> None:
             assert consumer.credits.messages_out == 0
 
 
+@pytest.mark.slow
 async def test_extension_ends_at_lease_total_max(caplog: pytest.LogCaptureFixture) -> None:
     """A handler that hangs does not keep its message for ever."""
     async with serving() as (cluster, client):
@@ -400,6 +401,7 @@ async def test_extension_ends_at_lease_total_max(caplog: pytest.LogCaptureFixtur
             assert committed(cluster, q.OUTCOME_EXTEND) == 0
 
 
+@pytest.mark.slow
 async def test_a_prefetched_run_is_given_back_instead_of_expiring() -> None:
     """An expired lease would use up an attempt of a message that no handler has seen."""
     async with serving() as (cluster, client):
@@ -766,6 +768,7 @@ async def test_wrong_options_are_refused(options: dict[str, object], field: str)
         assert error.value.field == field
 
 
+@pytest.mark.slow
 async def test_a_leader_that_cannot_be_reached_is_leased_from_through_another_node() -> None:
     """Its address does not answer from here: another node forwards, until it does."""
     async with serving(2) as (cluster, client):
@@ -855,6 +858,7 @@ async def test_several_tasks_share_a_consumer() -> None:
         assert sorted(map(int, got)) == list(range(200))
 
 
+@pytest.mark.slow
 async def test_produce_and_consume_through_changing_leaders() -> None:
     """Leaders change all the time: everything arrives, in order, and redeliveries only follow lost
     leases."""

@@ -264,6 +264,7 @@ async def test_an_unreachable_leader_is_reached_through_another_node() -> None:
         assert not cluster.nodes["n1"].requests
 
 
+@pytest.mark.slow
 async def test_a_hanging_leader_is_left_once_another_leads() -> None:
     """If a leader accepts requests but answers none, as after SIGSTOP, its records are sent to the
     next leader once there is one."""
@@ -581,6 +582,7 @@ async def test_a_cancelled_sender_gives_its_place_away() -> None:
         assert producer._room == producer._room_max
 
 
+@pytest.mark.slow
 async def test_a_node_that_has_much_to_do_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node that still answers simple questions is just busy. Nothing is sent to it again, as that
     would add to its load."""

@@ -311,6 +311,7 @@ def test_closing_says_what_may_be_stored() -> None:
 
 @settings(max_examples=400, deadline=None)
 @given(st.data())
+@pytest.mark.slow
 def test_exactly_once_in_order_whatever_happens(data: st.DataObject) -> None:
     """Under every mix of faults each acknowledged record is stored once, order is kept, and nothing
     refused is stored."""
