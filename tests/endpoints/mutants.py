@@ -1,4 +1,4 @@
-"""Puts bugs back into the product, one at a time, to show that the stories of CI find each.
+"""Puts bugs back into the product, one at a time, to show that the tests' stories find each.
 
     python -m tests.endpoints.mutants [NAME...]
 

@@ -22,7 +22,7 @@ from tests.endpoints.world import Place, World
 from tests.waiting import block_until
 
 STEPS = 12
-SEEDS = 14  # those that CI plays, from 0 on
+SEEDS = 14  # those that `make test-all` plays, from 0 on; CI plays half of them
 AT_ONCE = 14  # A story mostly waits for its changes to take effect.
 PROBE_SECONDS = (
     0.2  # between events that ask whether a change has taken effect; only saves CPU time

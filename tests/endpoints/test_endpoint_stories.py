@@ -15,9 +15,10 @@ from tests.endpoints.world import running
 from tests.promises.mutants import sources_of
 
 
-def test_random_changes_leak_nothing_and_lose_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("seeds", [SEEDS // 2, pytest.param(SEEDS, marks=pytest.mark.long)])
+def test_random_changes_leak_nothing_and_lose_nothing(tmp_path: Path, seeds: int) -> None:
     with running(tmp_path) as world, ThreadPoolExecutor(AT_ONCE) as threads:
-        stories = list(threads.map(lambda seed: play(world, seed, PLAIN), range(SEEDS)))
+        stories = list(threads.map(lambda seed: play(world, seed, PLAIN), range(seeds)))
 
     # The model lets many changes be refused, so a product that refuses all would pass.
     accepted = sum((story.accepted for story in stories), Counter[tuple[str, str]]())

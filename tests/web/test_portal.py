@@ -25,6 +25,7 @@ from tests.web.browser import (
     change,
     chromium,
     inspect,
+    photograph,
     settled,
     shows,
     stays_text,
@@ -428,7 +429,7 @@ def test_an_event_lists_the_destination_that_has_not_chosen_it(page, server):
     page.get_by_role("link", name="Viewed").click()
     expect(page.locator("section h2")).to_have_text(["takes-all delivered", "takes-few not chosen"])
     in_its_words(page)
-    inspect(page, "portal-event-not-chosen")
+    photograph(page, "portal-event-not-chosen")
 
 
 def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(page, server):
@@ -474,7 +475,7 @@ def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(pa
     expect(dialog.get_by_label("Also delete waiting events")).not_to_be_checked()
     expect(dialog).to_contain_text("does not affect the 6 waiting events")
     in_its_words(page)
-    inspect(page, "portal-keep-backlog")
+    photograph(page, "portal-keep-backlog")
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("Saved")
     page.keyboard.press("Escape")
@@ -568,7 +569,7 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
     dialog.get_by_text("Choose events").click()
     dialog.get_by_label("Other event names").fill("order completed")
     expect(dialog).to_contain_text("receives none of your events. Did you mean “Order Completed”?")
-    inspect(page, "portal-near-miss")
+    photograph(page, "portal-near-miss")
     button(dialog, "Connect").click()
     expect(dialog).to_contain_text("The destination is connected")
     button(dialog, "Close").click()
@@ -590,7 +591,7 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
         "None of your last 15 events is of a kind that this destination accepts"
     )
     in_its_words(page)
-    inspect(page, "portal-warnings")
+    photograph(page, "portal-warnings")
     follow(page, "ads")
     expect(
         page.get_by_role("row").filter(has_text="No consent to a required category")
@@ -603,12 +604,13 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
     ("name", "http"),
     [
         ("in-body", {"mapping": {"body": '{"key": values.api_key}'}}),
-        (
+        pytest.param(
             "in-batch",
             {
                 "mapping": {"body": "event"},
                 "batch": {"wrapper": '{"key": "${api_key}", "events": ${events}}'},
             },
+            marks=pytest.mark.long,
         ),
     ],
 )
@@ -744,6 +746,7 @@ def values_of(server, destination, tenant):
     return {name: value for name, value in values["values"].items() if name != "key"}
 
 
+@pytest.mark.long
 def test_the_gallery_is_narrowed_by_a_category_or_by_a_search_of_all_of_them(page, server):
     names = offer_described(server, "shelf", 7)
     enter(page, server, "browser", destinations=[*names, "shelf"])

@@ -25,7 +25,17 @@ from tests.integration.recipes.test_recipes import AWS, STAND_INS
 from tests.integration.recipes.tool_server import Response, Tool
 from tests.oauth_server import CLIENT_ID, CLIENT_SECRET, oauth_server
 from tests.waiting import block_until
-from tests.web.browser import NEEDS_CHROMIUM, button, change, chromium, inspect, settled, shows, tab
+from tests.web.browser import (
+    NEEDS_CHROMIUM,
+    button,
+    change,
+    chromium,
+    inspect,
+    photograph,
+    settled,
+    shows,
+    tab,
+)
 from tests.web.test_portal import card, follow, in_its_words, open_tab
 
 pytestmark = [pytest.mark.xdist_group("web-portal-recipes"), NEEDS_CHROMIUM]
@@ -45,6 +55,8 @@ BRINGS = {
     "firehose": {"Stream": "stream"},
 }
 SECRETS = {"Bot token", "API key", "Project token", "Access token", "Authorization", "Password"}
+# One has a secret and a plain value, and one has a role. Other tests connect by OAuth.
+IN_CI = "meta-conversions", "sqs-fifo"
 
 
 class HubSpot(stand_ins.HubSpot):
@@ -223,7 +235,13 @@ def allow(page, dialog):
     button(opened.value, "Allow").click(no_wait_after=True)
 
 
-@pytest.mark.parametrize("name", [one.name for one in http_recipes()])
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(one.name, marks=() if one.name in IN_CI else pytest.mark.long)
+        for one in http_recipes()
+    ],
+)
 def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
     if name not in world.tools:
         pytest.skip("clickhouse-server is not installed")
@@ -298,6 +316,7 @@ def test_the_call_that_connects_adds_field_rules_to_those_of_the_operator(page, 
     assert stored["drop_fields"] == ["context.ip", "traits.email"]
 
 
+@pytest.mark.long
 def test_a_wrong_key_is_not_called_connected_and_is_mended_without_showing_secrets(page, world):
     dialog = page.get_by_role("dialog")
     enter(page, world, "initech")
@@ -425,7 +444,7 @@ def test_nothing_is_up_to_date_while_it_lacks_settings_or_skips_all_events(page,
     dialog.get_by_label("Order Completed", exact=True).check()
     expect(dialog.get_by_label("Filter")).to_have_count(0)
     expect(dialog).to_contain_text("only events with this name")
-    inspect(page, "portal-ticks")
+    photograph(page, "portal-ticks")
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("Saved")
     send(
@@ -497,7 +516,7 @@ def test_a_customer_reads_its_log_and_skips_the_event_that_holds_up_a_user(page,
     expect(page.locator(".card button")).to_have_count(0)
     enter(page, world, "acme")
     expect(card(page, "Acme CRM")).to_contain_text("blocked")
-    inspect(page, "portal-cards")
+    photograph(page, "portal-cards")
     follow(page, "Acme CRM")
     expect(
         page.locator("section").filter(has_text="Blocked users").locator("tbody tr")

@@ -7,9 +7,6 @@ import json
 import re
 import shutil
 import threading
-from contextlib import contextmanager
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 from playwright.sync_api import expect
@@ -30,7 +27,6 @@ from tests.web.browser import (
     tab,
 )
 from tests.web.company import Receivers, Tools, shell
-from tests.web.segment_libraries import installed
 from tests.web.test_portal import card, follow, in_its_words, open_tab
 
 pytestmark = [pytest.mark.xdist_group("web-portal-source"), NEEDS_CHROMIUM]
@@ -181,33 +177,14 @@ def test_a_customer_sends_an_event_sees_its_violation_and_hides_a_field(page, hu
     settled(page)
     in_its_words(page)
     inspect(page, "portal-source")
-    for name in "Deliveries", "Destinations":
-        open_tab(page, name)
-        inspect(page, f"portal-{name.lower()}")
+    open_tab(page, "Deliveries")
+    inspect(page, "portal-deliveries")
+    open_tab(page, "Destinations")
     follow(page, "Acme CRM")
     shows(page, "properties.email")
 
 
-@contextmanager
-def website(folder, snippet):
-    """Serves a page into which a snippet was pasted, and provides its URL. An import map takes the
-    place of a bundler."""
-    library = "data:text/javascript,export const { AnalyticsBrowser } = AnalyticsNext"
-    imports = json.dumps({"imports": {"@segment/analytics-next": library}})
-    (folder / "index.html").write_text(
-        '<script src="node_modules/@segment/analytics-next/dist/umd/index.js"></script>'
-        f'<script type="importmap">{imports}</script><script type="module">{snippet}</script>'
-    )
-    files = partial(SimpleHTTPRequestHandler, directory=folder)
-    with ThreadingHTTPServer(("127.0.0.1", 0), files) as server:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        yield f"http://127.0.0.1:{server.server_port}/"
-        server.shutdown()
-
-
-def test_a_customer_adds_a_source_and_sees_its_websites_event_only_there(
-    page, browser, hub, tmp_path
-):
+def test_a_customer_adds_a_source_and_sees_its_events_only_there(page, hub):
     dialog, picker = page.get_by_role("dialog"), page.get_by_label("Current source")
     arrivals = page.locator(".arrivals li")
     add_customer(hub, "umbrella")
@@ -219,7 +196,7 @@ def test_a_customer_adds_a_source_and_sees_its_websites_event_only_there(
     dialog.get_by_label("Name", exact=True).fill("My Site")
     expect(dialog).to_contain_text("lower-case")
     in_its_words(page)
-    inspect(page, "portal-add-source")
+    photograph(page, "portal-add-source")
     button(dialog, "Cancel").click()
     change(page, "Add source", "1 more source", "was added", verb="Add", Name="dev")
     expect(picker).to_have_value("dev")
@@ -230,13 +207,12 @@ def test_a_customer_adds_a_source_and_sees_its_websites_event_only_there(
     button(page, "Browser").click()
     expect(page.locator(".snippet")).to_contain_text(re.compile("Browser.*spw_", re.DOTALL))
 
-    snippet = copy_snippet(page).replace("user-1", "visitor-7")
-    with (
-        website(installed(tmp_path, "npm"), snippet) as url,
-        browser.new_page(ignore_https_errors=True) as site,
-    ):
-        site.goto(url)
-        expect(arrivals).to_have_count(2)
+    # test_segment.py runs this snippet with Segment's library.
+    (key,) = set(re.findall(r"spw_[\w-]+", copy_snippet(page)))
+    events = {"type": "identify"}, {"type": "track", "event": "Order Completed"}
+    batch = [event | {"userId": "visitor-7"} for event in events]
+    assert hub.request("/v1/batch", {"batch": batch}, token=key)[0] == 200
+    expect(arrivals).to_have_count(2)
     expect(arrivals.filter(has_text="Order Completed")).to_have_count(1)
     inspect(page, "portal-second-source")
     block_until(lambda: len(received(hub, "umbrella~dev", "hooks")) == 2)

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 from urllib.parse import urlencode
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.endpoints import changes as c
@@ -17,7 +18,7 @@ from tests.endpoints.world import running
 from tests.waiting import SECONDS_MAX
 from tests.web.browser import NEEDS_CHROMIUM, button, chromium, settled, tab
 
-pytestmark = NEEDS_CHROMIUM
+pytestmark = [pytest.mark.long, NEEDS_CHROMIUM]
 # With an even seed, customers have their own URLs. This one uses every form.
 SEED, STEPS = 252, 10
 _WRITE = re.compile(r"/(PatchTenants|CreateEndpoint|DeleteEndpoint)$")

@@ -110,16 +110,19 @@ def test_a_library_of_segment_needs_only_the_host_and_the_write_key(server, requ
     )
 
 
-def test_importers_that_use_the_library_for_python_at_full_speed_drop_nothing(server):
-    tools, count = [f"burst{n}" for n in range(5)], 10_000  # as many as the library's queue holds
+# The library's queue holds 10,000 events.
+@pytest.mark.parametrize("count", [1500, pytest.param(10_000, marks=pytest.mark.long)])
+def test_importers_that_use_the_library_for_python_at_full_speed_drop_nothing(server, count):
+    source = f"burst{count}"
+    tools = [f"{source}-{n}" for n in range(5)]
     for name in tools:
         server.call("CreateDestination", destination={"name": name})
     server.call(
         "CreateRoute",
-        route={"source": "burst", "targets": [{"destination": name} for name in tools]},
+        route={"source": source, "targets": [{"destination": name} for name in tools]},
     )
     keys = [
-        server.make_token("produce", destinations="burst", tenants=f"importer{n}") for n in range(3)
+        server.make_token("produce", destinations=source, tenants=f"importer{n}") for n in range(3)
     ]
     with ThreadPoolExecutor(len(keys)) as threads:
         dropped = threads.map(
@@ -271,16 +274,16 @@ def test_a_token_must_say_where_events_go(server):
     assert server.take("nameless", 1)[0]["tenant"] == ""
 
 
-def test_without_authentication_the_write_key_is_a_token_or_names_the_destination(tmp_path):
-    with running(tmp_path, 1, "--shards", "1") as server:
-        assert server.request("/v1/t", {"userId": "u1", "writeKey": "events/acme"})[0] == 200
-        assert server.request("/v1/t", {"userId": "u1"}, basic("events"))[0] == 200
-        key = server.make_token("produce", destinations="events", tenants="globex")
-        assert server.request("/v1/t", {"userId": "u1", "writeKey": key})[0] == 200
-        assert {one["tenant"] for one in server.take("events", 3)} == {"acme", "", "globex"}
-        assert [
-            server.request("/v1/t", {"writeKey": key})[0] for key in ("", "spw_of_another_cluster")
-        ] == [400, 400]
+def test_without_authentication_the_write_key_is_a_token_or_names_the_destination(without_tokens):
+    server = without_tokens
+    assert server.request("/v1/t", {"userId": "u1", "writeKey": "events/acme"})[0] == 200
+    assert server.request("/v1/t", {"userId": "u1"}, basic("events"))[0] == 200
+    key = server.make_token("produce", destinations="events", tenants="globex")
+    assert server.request("/v1/t", {"userId": "u1", "writeKey": key})[0] == 200
+    assert {one["tenant"] for one in server.take("events", 3)} == {"acme", "", "globex"}
+    assert [
+        server.request("/v1/t", {"writeKey": key})[0] for key in ("", "spw_of_another_cluster")
+    ] == [400, 400]
 
 
 def test_odd_events_are_listed_and_do_not_refuse_their_batch(server):
