@@ -32,6 +32,7 @@ PROGRAMS = {
     # Its defaults last less than a minute, so it starts late.
     "node-2-late": ["node", "outage.mjs", "analytics-node-2", "{}"],
 }
+BUILT_BY = {"java": "mvn", "go": "go"}
 IN_ORDER = ("python", "java")  # these send one batch at a time
 # Several batches; a browser has six connections.
 EVENTS = {**dict.fromkeys(PROGRAMS, 600), "browser": 6}
@@ -47,14 +48,15 @@ TRACK_IN_PAGE = """async ([settings, count]) => {
 
 
 def test_the_libraries_keep_every_event_through_a_restart_and_a_minute_of_a_full_budget(tmp_path):
-    check_outage(tmp_path, seconds=60)
+    check_outage(tmp_path, seconds=60, names=EVENTS)
 
 
-def check_outage(directory, seconds):
-    libraries = installed(directory, "npm", "go", "mvn")
+def check_outage(directory, seconds, names):
+    events = {name: EVENTS[name] for name in names}
+    programs = [name for name in names if name in PROGRAMS]
+    libraries = installed(directory, "npm", *(BUILT_BY[one] for one in programs if one in BUILT_BY))
     with (
         running(directory, 1, "--shards", "1", tokens=True) as server,
-        chromium() as browser,
         ExitStack() as stack,
     ):
         server.call(
@@ -66,10 +68,12 @@ def check_outage(directory, seconds):
         )
         keys = {
             name: server.make_token("produce", destinations="events", tenants=name)
-            for name in EVENTS
+            for name in events
         }
-        host, page = f"http://{server.address}", page_with_library(browser, libraries, server)
-        senders = {name: start(stack, libraries, name, host, keys[name]) for name in PROGRAMS}
+        host = f"http://{server.address}"
+        if "browser" in names:
+            page = page_with_library(stack.enter_context(chromium()), libraries, server)
+        senders = {name: start(stack, libraries, name, host, keys[name]) for name in programs}
         assert [one.stdout.readline() for one in senders.values()] == ["ready\n"] * len(senders)
 
         (node,) = server.nodes.nodes.values()
@@ -77,9 +81,9 @@ def check_outage(directory, seconds):
         began = time.monotonic()
         for name in senders.keys() - {"node-2-late"}:
             let_go(senders[name])
-        page.evaluate(
-            TRACK_IN_PAGE, [{"writeKey": keys["browser"], "cdnURL": host}, EVENTS["browser"]]
-        )
+        if "browser" in names:
+            settings = {"writeKey": keys["browser"], "cdnURL": host}
+            page.evaluate(TRACK_IN_PAGE, [settings, events["browser"]])
 
         wait_until(began + RESTART_SECONDS)
         node.start()
@@ -99,7 +103,7 @@ def check_outage(directory, seconds):
             for name, one in senders.items()
         }
         assert ends == dict.fromkeys(senders, (0, ""))
-        total = sum(EVENTS.values())
+        total = sum(events.values())
         block_until(
             lambda: int(server.stats("events")["messages"]) >= total,
             "the browser's events are stored",
@@ -109,7 +113,7 @@ def check_outage(directory, seconds):
         for one in server.take("events", total):
             stored[one["tenant"]].append(json.loads(one["message"]["text"])["properties"]["number"])
         assert int(server.stats("events")["enqueued_total"]) == total
-    for name, count in EVENTS.items():
+    for name, count in events.items():
         assert (stored[name] if name in IN_ORDER else sorted(stored[name])) == list(range(count)), (
             name
         )
