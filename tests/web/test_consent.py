@@ -5,8 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import subprocess
-import sys
 from collections import Counter
 from dataclasses import replace
 
@@ -56,6 +54,16 @@ async def client(hub):
         yield made
 
 
+@pytest.fixture
+def run(hub, command_line):
+    async def succeed(*arguments):
+        address = hub.nodes.addresses[0]
+        code, _, err = await asyncio.to_thread(command_line, *arguments, "--address", address)
+        assert code == 0, err
+
+    return succeed
+
+
 async def tools(client, name):
     for one in (
         Destination(
@@ -99,8 +107,15 @@ async def by_producer(hub, client, destination):
             )
 
 
-@pytest.mark.parametrize("routed", [True, False])
-@pytest.mark.parametrize("send", [by_segment, by_producer])
+@pytest.mark.parametrize(
+    ("send", "routed"),
+    [
+        (by_segment, True),
+        (by_producer, False),
+        pytest.param(by_segment, False, marks=pytest.mark.long),
+        pytest.param(by_producer, True, marks=pytest.mark.long),
+    ],
+)
 async def test_a_tool_gets_only_what_it_may_have_and_the_rest_is_counted(hub, client, send, routed):
     name = f"{send.__name__}-{routed}"
     await tools(client, name)
@@ -128,8 +143,10 @@ async def test_a_tool_gets_only_what_it_may_have_and_the_rest_is_counted(hub, cl
         assert counted == (len(SAYINGS) - len(wanted)) * len(USERS)
 
 
-@pytest.mark.parametrize("way", ["direct", "route", "subscription"])
-async def test_each_tenant_is_judged_by_its_own_categories_on_every_node(hub, client, way):
+@pytest.mark.parametrize(
+    "way", ["direct", pytest.param("route", marks=pytest.mark.long), "subscription"]
+)
+async def test_each_tenant_is_judged_by_its_own_categories_on_every_node(hub, client, run, way):
     await tools(client, way)
     ads, source = f"{way}-ads", f"{way}-ads" if way == "direct" else way
     if way != "direct":
@@ -177,19 +194,7 @@ async def test_each_tenant_is_judged_by_its_own_categories_on_every_node(hub, cl
         return {f'the event does not mention the consent category "{category}"': len(USERS)}
 
     for turn, category in enumerate(("C0004", "")):
-        command = [
-            sys.executable,
-            "-m",
-            "spillway.cli.main",
-            "tenant",
-            "apply",
-            ads,
-            "acme",
-            f"--consent-category={category}",
-        ]
-        await asyncio.to_thread(
-            subprocess.run, [*command, "--address", hub.nodes.addresses[0]], check=True
-        )
+        await run("tenant", "apply", ads, "acme", f"--consent-category={category}")
         assert await reasons(turn, "acme") == (
             [lacks("C0004"), {}] if category else [{}, lacks("Advertising")]
         )
@@ -207,19 +212,9 @@ async def test_what_a_batch_says_holds_for_its_events(hub, client):
     assert (await client.admin.destination_stats("batch-crm")).messages == 1
 
 
-async def test_a_recipe_brings_the_fields_and_options_replace_them(hub, client):
+async def test_a_recipe_brings_the_fields_and_options_replace_them(client, run):
     async def applied(*options):
-        command = [
-            sys.executable,
-            "-m",
-            "spillway.cli.main",
-            "destination",
-            "apply",
-            "--address",
-            hub.nodes.addresses[0],
-            *options,
-        ]
-        await asyncio.to_thread(subprocess.run, command, check=True)
+        await run("destination", "apply", *options)
         policy = (await client.admin.get_destination("amplitude")).policy
         return policy.segment_names[:1], policy.consent_categories, policy.segment_all
 

@@ -149,7 +149,17 @@ def test_errors_name_their_key(server):
     )
 
 
-@pytest.mark.parametrize("found", recipes(), ids=lambda one: one.name)
+# One with a secret blank, one with an AWS signature, and a warehouse.
+SOME_RECIPES = "slack", "sqs-fifo", "postgres"
+
+
+@pytest.mark.parametrize(
+    "found",
+    [
+        pytest.param(one, id=one.name, marks=() if one.name in SOME_RECIPES else pytest.mark.long)
+        for one in recipes()
+    ],
+)
 def test_a_recipe_is_applied_again_where_secrets_are_sealed(server, run, found):
     name, blanks = (
         f"again-{found.name}",
