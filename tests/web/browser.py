@@ -164,6 +164,13 @@ def inspect(page, name):
     page.set_viewport_size({"width": 1280, "height": 800})
 
 
+def inspect_variant(page, name):
+    """Inspects another state of a page or dialog, whose parts `inspect` sees elsewhere. That is
+    left to runs with long tests, such as `make test-all`."""
+    if os.environ.get("INSPECT_VARIANTS") or os.environ.get("SCREENSHOTS"):
+        inspect(page, name)
+
+
 def stays_text(page, text):
     expect(page.locator("body")).to_contain_text(text)
     settled(page)

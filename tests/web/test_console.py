@@ -424,7 +424,9 @@ LOOKING = (
 OWN = {"read": (), "manage": ("Edit",)}
 
 
-@pytest.mark.parametrize(("action", "tenants"), [("read", "*"), ("manage", "acme")])
+@pytest.mark.parametrize(
+    ("action", "tenants"), [pytest.param("read", "*", marks=pytest.mark.long), ("manage", "acme")]
+)
 def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(page, server, action, tenants):
     token, answers = server.make_token(action, destinations="billing", tenants=tenants), []
     page.on(

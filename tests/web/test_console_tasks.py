@@ -21,6 +21,7 @@ from tests.web.browser import (
     change,
     chromium,
     inspect,
+    inspect_variant,
     settled,
     shows,
     stays_text,
@@ -150,11 +151,12 @@ def test_what_did_the_receiver_answer(page, server):
         '200, delivered {"accepted": true}', use_inner_text=True
     )
     shows(page, "/analytics")
-    inspect(page, "destination")
+    inspect_variant(page, "destination")
     page.get_by_text("Tenants with settings").click()
     expect(page.locator("details").get_by_role("link", name="globex")).to_be_visible()
 
 
+@pytest.mark.long
 def test_find_the_event_with_an_id(page):
     with task(page):
         search(page, "acme-4")
@@ -268,7 +270,7 @@ def test_create_a_destination_with_a_url(page, server):
         dialog.get_by_label("Allow private addresses").check()
         dialog.get_by_label("Retain delivered messages for", exact=True).fill("2h")
         command = command_in(dialog, "This creates the destination")
-        inspect(page, "create")
+        inspect_variant(page, "create")
         button(dialog, "Create").click()
         expect(dialog).to_contain_text("Created -it's new")
     by_form = server.call("GetDestination", name="-it's new")["destination"]
@@ -421,7 +423,7 @@ def test_change_a_customers_url_and_rotate_its_secret_and_send_a_test_event(page
         command = command_in(dialog, "one real request")
         button(dialog, "Send").click()
         expect(dialog).to_contain_text(re.compile('200, delivered.*{"accepted": true}'))
-    inspect(page, "test-event")
+    inspect_variant(page, "test-event")
     assert "accepted" in shell(server, command)
     moved = [one for one in server.requests if one.path == "/hooks/moved"]
     assert [Webhook(secret).verify(one.body, one.headers) for one in moved] == [{"hello": 1}] * 2
@@ -466,7 +468,7 @@ def test_a_new_customer_gets_a_tool_by_keyboard_and_is_erased(page, server):
     page.keyboard.type("its key")
     command = command_in(dialog, "“analytics” receives the events")
     stays_text(page, MARKUP)
-    inspect(page, "switch-on")
+    inspect_variant(page, "switch-on")
     page.keyboard.press("Enter")
     expect(dialog).to_contain_text("The customer is subscribed")
     page.keyboard.press("Escape")
@@ -654,7 +656,7 @@ def test_a_destination_is_offered_on_a_new_route_and_taken_back(page, server):
         offering = command_in(
             dialog, "This creates the route “new”. Customers can then subscribe to “hooks”"
         )
-        inspect(page, "offer")
+        inspect_variant(page, "offer")
         button(dialog, "Add").click()
         expect(dialog).to_contain_text("The destination was added to the route")
     page.visit("show", destination="warehouse")
@@ -739,7 +741,7 @@ def test_an_event_is_delivered_or_skipped_or_discarded_by_the_log(page, server):
     expect(page.locator("section").filter(has_text="sieve")).to_contain_text(
         re.compile("Reason.*filter")
     )
-    inspect(page, "event-by-the-log")
+    inspect_variant(page, "event-by-the-log")
 
     page.visit("customer", tenant="fated")
     expect(row(page, "took")).to_contain_text("up to date")
@@ -757,6 +759,7 @@ def test_an_event_is_delivered_or_skipped_or_discarded_by_the_log(page, server):
     shows(page, "All its events are skipped")
 
 
+@pytest.mark.long
 def test_an_event_lists_the_tool_whose_subscription_left_it_out(page, server):
     for name in ("wanted", "choosy"):
         server.call("CreateDestination", destination={"name": name})
@@ -861,14 +864,14 @@ def test_forms_ask_for_what_a_destination_declares_and_for_the_names_of_events(p
     expect(page.locator(".funnel tr", has_text="Dropped").locator("td")).to_have_text(
         ["Dropped: Not among the chosen events", "1", "100%", ""]
     )
-    inspect(page, "dropped")
+    inspect_variant(page, "dropped")
     done = shell(server, "spillway check --filter pager; echo exit $?")
     assert "tenant 'wayne': no event named 'order completed'" in done and done.endswith("exit 1\n")
     page.visit("customer", tenant="wayne")
     expect(row(page, "pager")).to_contain_text(
         "Dropped in the last day: 1 (not among the chosen events)"
     )
-    inspect(page, "customer-dropped")
+    inspect_variant(page, "customer-dropped")
 
     for names, chosen in ((["order completed", "Signed Up"], ["Signed Up"]), (["Signed Up"], [])):
         button(page, "Choose events").click()
@@ -955,7 +958,7 @@ def test_a_new_filter_applies_to_later_events_unless_the_waiting_ones_are_to_be_
     command = command_in(dialog, "This deletes 2 of the 3 waiting events")
     assert command.endswith("--delete-waiting")
     expect(button(dialog, "Save and delete events")).to_be_visible()
-    inspect(page, "deletes-backlog")
+    inspect_variant(page, "deletes-backlog")
     assert '"removed_max": 2' in shell(server, f"{command} --dry-run -o json")
 
     dialog.get_by_label("Also delete waiting events").uncheck()

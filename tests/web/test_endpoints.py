@@ -13,7 +13,7 @@ from playwright.sync_api import expect
 
 from tests.hub import production_hub
 from tests.waiting import block_until
-from tests.web.browser import NEEDS_CHROMIUM, button, change, chromium, inspect, shows, tab
+from tests.web.browser import NEEDS_CHROMIUM, button, change, chromium, inspect_variant, shows, tab
 from tests.web.company import shell
 from tests.web.test_portal import add, card, enter, follow, in_its_words
 
@@ -49,7 +49,7 @@ def browser():
         yield made
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def page(browser, server):
     with tab(browser, server) as made:
         yield made
@@ -125,7 +125,7 @@ def test_an_endpoint_is_disconnected_reconnected_with_its_choices_and_deleted(pa
     assert described(server, "life")["disconnected"]
     expect(page.get_by_role("button", name=re.compile("Replay|Send|Enable"))).to_have_count(0)
     in_its_words(page)
-    inspect(page, "portal-disconnected")
+    inspect_variant(page, "portal-disconnected")
 
     change(page, "Reconnect", "also gets 2 waiting events", "is connected")
     subscription = stored(server, "events", "life")["subscriptions"]["hooks"]
@@ -214,7 +214,7 @@ def test_a_url_with_another_origin_gets_the_credentials_only_if_the_receiver_has
     expect(dialog).to_contain_text("not sent to it: the header Authorization")
     expect(dialog.get_by_label("Headers")).to_have_value("")
     in_its_words(page)
-    inspect(page, "portal-other-origin")
+    inspect_variant(page, "portal-other-origin")
     button(dialog, "Save").click()
     secret = dialog.get_by_label("Signing secret").input_value()
     after = stored(server, "hooks", "mover")["http"]
@@ -231,7 +231,7 @@ def test_an_operator_grants_credentials_and_allows_a_fallback_by_a_tick(page, se
     dialog.get_by_label("URL", exact=True).fill("https://eu.crm.example/in")
     dialog.get_by_label("Also send the destination's credentials").check()
     expect(button(dialog, "Save")).to_be_enabled()
-    inspect(page, "console-grant")
+    inspect_variant(page, "console-grant")
     shell(server, dialog.locator(".command").inner_text() + " --dry-run")
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("Saved")
@@ -252,7 +252,9 @@ def test_an_operator_grants_credentials_and_allows_a_fallback_by_a_tick(page, se
     expect(dialog).to_contain_text("The settings are deleted")
 
 
-@pytest.mark.parametrize(("choice", "headers"), [("move", ["X-Key"]), ("leave", [])])
+@pytest.mark.parametrize(
+    ("choice", "headers"), [pytest.param("move", ["X-Key"], marks=pytest.mark.long), ("leave", [])]
+)
 def test_a_destinations_new_origin_asks_what_becomes_of_the_credentials(
     page, server, choice, headers
 ):
@@ -263,7 +265,7 @@ def test_a_destinations_new_origin_asks_what_becomes_of_the_credentials(
     button(page, "Edit").click()
     dialog.get_by_label("URL", exact=True).fill("https://new.example/in")
     expect(dialog).to_contain_text("what becomes of headers.X-Key")
-    inspect(page, f"console-origin-{choice}")
+    inspect_variant(page, f"console-origin-{choice}")
     dialog.get_by_label("Stored credentials").select_option(choice)
     expect(button(dialog, "Save")).to_be_enabled()
     shell(server, dialog.locator(".command").inner_text() + " --dry-run")

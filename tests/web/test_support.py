@@ -17,6 +17,7 @@ from tests.web.browser import (
     change,
     chromium,
     inspect,
+    inspect_variant,
     settled,
     shows,
     stays_text,
@@ -84,7 +85,7 @@ def browser():
         yield made
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def page(browser, hub):
     with tab(browser, hub) as made:
         yield made
@@ -186,7 +187,7 @@ def test_the_funnels_account_for_every_event(page, hub):
     expected = {"Received": len(EVENTS), "Dropped: Not among the chosen events": 3}
     expected |= {"Waiting or held": 1, "Delivered": 2}
     assert funnel(page) == expected | {"Dead-lettered": 0}
-    inspect(page, "funnel")
+    inspect_variant(page, "funnel")
     page.visit("show", token=hub.support, destination="analytics", tenant="globex")
     assert funnel(page) == {"Received": 6, "Waiting or held": 0, "Dead-lettered": 1, "Delivered": 5}
     page.visit("show", token=hub.support, destination="crm")
@@ -218,7 +219,7 @@ def test_a_customer_finds_only_its_own_user_and_sees_its_usage(page, hub):
     # The operator's own destination has her events, too.
     expect(page.get_by_role("link", name="warehouse")).to_have_count(0)
     in_its_words(page)
-    inspect(page, "portal-user")
+    inspect_variant(page, "portal-user")
     page.goto(f"{hub.url}/portal#/user?id=user-1")
     shows(page, re.compile("No event of this user is waiting.*no entry for this user"))
 
