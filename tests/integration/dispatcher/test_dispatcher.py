@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import sys
 from base64 import b64encode
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -19,14 +18,10 @@ from spillway.dispatcher.dispatcher import Dispatcher
 from standardwebhooks import Webhook
 
 from testkit import signals
+from testkit.children import Children
+from testkit.cluster import spillway
+from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.http_receiver import SECONDS_MAX, Receiver
-
-ROOT = Path(__file__).resolve().parents[3]
-if str(ROOT) not in sys.path:
-    sys.path.append(str(ROOT))  # the demo belongs to the repository, not to the package
-
-from testkit.children import Children  # noqa: E402
-from testkit.cluster import Cluster, spillway  # noqa: E402
 
 POLICY = DeliveryPolicy(backoff_base=0.01, backoff_cap=0.1)
 
@@ -38,14 +33,10 @@ async def children(tmp_path: Path) -> AsyncIterator[Children]:
 
 
 @pytest.fixture
-async def client(tmp_path: Path, children: Children) -> AsyncIterator[Client]:
-    cluster = Cluster(tmp_path, children, size=1)
-    await cluster.start(cluster.nodes[0])
-    await cluster.ready()
-    async with Client(cluster.addresses) as client:
+async def client(cluster: Callable[..., ClusterProcesses]) -> AsyncIterator[Client]:
+    async with Client(cluster(1, ["--shards", "2"]).addresses) as client:
         await client.wait_ready(SECONDS_MAX)
         yield client
-    await cluster.close()
 
 
 @asynccontextmanager

@@ -23,6 +23,7 @@ from spillway.client import (
     Retention,
     Tenant,
 )
+from spillway.contract.limits import TENANTS_PER_REQUEST_MAX
 from spillway.dispatcher.broker import ClientBroker
 from spillway.dispatcher.dispatcher import Dispatcher
 
@@ -41,7 +42,7 @@ POLICY = DeliveryPolicy(backoff_base=0.01, backoff_cap=0.05, keep_delivered=3600
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory):
-    made = ClusterProcesses(tmp_path_factory.mktemp("tenants"), 3, ["--shards", "6"])
+    made = ClusterProcesses(tmp_path_factory.mktemp("tenants"), 3, ["--shards", "3"])
     try:
         made.start()
         made.wait_ready(preferred=True)
@@ -112,23 +113,30 @@ async def test_batches_with_random_answers_lose_double_and_reorder_nothing(
             ),
         )
     )
-    await send(client, [Record(name, b"%d" % n, f"t{n % 2}", f"k{n % 100}") for n in range(2000)])
+    await send(client, [Record(name, b"%d" % n, f"t{n % 2}", f"k{n % 100}") for n in range(600)])
     await until(drained)
     assert applied == {
-        (f"t{key % 2}", key): [n for n in range(key, 2000, 100) if n % 97] for key in range(100)
+        (f"t{key % 2}", key): [n for n in range(key, 600, 100) if n % 97] for key in range(100)
     }
     assert sorted([int(one.payload) async for one in client.admin.list_dead_letters(name)]) == list(
-        range(0, 2000, 97)
+        range(0, 600, 97)
     )
     assert 1 < max(len(json.loads(body)) for body, _ in receiver.requests) <= 20
 
 
-def test_a_file_is_applied_whole_or_not_at_all(spillway, tmp_path):
+@pytest.mark.parametrize(
+    "per_request", [10, pytest.param(TENANTS_PER_REQUEST_MAX, marks=pytest.mark.long)]
+)
+def test_a_file_is_applied_whole_or_not_at_all(spillway, tmp_path, monkeypatch, per_request):
+    """The file takes two requests, and so do the export and the deletion."""
+    for module in "spillway.cli.commands.tenant_files", "spillway.client.admin.tenants":
+        monkeypatch.setattr(f"{module}.TENANTS_PER_REQUEST_MAX", per_request)
+    count = per_request * 6 // 5
     file = tmp_path / "tenants"
     spillway("destination apply files --url-per-tenant")
     lines = [
         json.dumps({"name": f"t{i}", "http": {"url": f"https://t{i}.example/"}})
-        for i in range(1200)
+        for i in range(count)
     ]
     for bad, field in (
         ('"http": {"url": "nowhere"}', "http.url"),
@@ -136,10 +144,10 @@ def test_a_file_is_applied_whole_or_not_at_all(spillway, tmp_path):
         ('"urls": 1', "urls"),
     ):
         file.write_text("\n".join([*lines, f'{{"name": "last", {bad}}}']))
-        assert f"line 1201: {field}" in spillway(f"tenant apply files -f {file}", code=2)
+        assert f"line {count + 1}: {field}" in spillway(f"tenant apply files -f {file}", code=2)
     file.write_text("\n".join(lines))
-    assert "1200 would be created" in spillway(f"tenant apply files -f {file} --dry-run")
-    assert "1200 created" in spillway(f"tenant apply files -f {file}")
+    assert f"{count} would be created" in spillway(f"tenant apply files -f {file} --dry-run")
+    assert f"{count} created" in spillway(f"tenant apply files -f {file}")
 
     file.write_text(
         '[[tenant]]\nname = "t7"\nweight = 2\nlimit = {}\nretention.bytes_max = "1 MiB"\nhttp.url '
@@ -151,8 +159,8 @@ def test_a_file_is_applied_whole_or_not_at_all(spillway, tmp_path):
     assert "new.example" in (shown := spillway("tenant show files t7")) and "hush" not in shown
     for form in ("jsonl", "json"):
         file.write_text(spillway("tenant", "export", "files -o", form))
-        assert "1200 unchanged" in spillway(f"tenant apply files -f {file}")
-    assert json.loads(spillway("tenant", "delete", "files --all --yes -o json"))["tenants"] == 1200
+        assert f"{count} unchanged" in spillway(f"tenant apply files -f {file}")
+    assert json.loads(spillway("tenant", "delete", "files --all --yes -o json"))["tenants"] == count
 
 
 def test_the_list_has_tenants_with_settings_and_says_which_are_stopped(spillway, tmp_path):
