@@ -5,10 +5,8 @@ from __future__ import annotations
 
 import json
 import shutil
-import subprocess
-import sys
-import time
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,9 +16,10 @@ from testkit.ports import free_ports
 from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.traffic import settled, traffic
-from tests.waiting import until
+from tests.waiting import block_until, until
 
 Make = Callable[..., ClusterProcesses]
+trickle = partial(traffic, queues=8, pause=0.5)  # the changes take long, and load is what costs
 
 
 async def ended(node: NodeProcess) -> None:
@@ -38,11 +37,12 @@ async def ended(node: NodeProcess) -> None:
 
 
 async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
-    """Three nodes become five, one is drained, taken back and removed, and a dead one is replaced.
-    Producers and consumers notice nothing, and in the end every shard is where it belongs."""
-    processes = cluster(nodes=3, flags=["--shards", "8", "--replace-after-seconds", "3"])
+    """Three nodes become four, one is drained, taken back and removed. A fifth joins, and a dead
+    one is replaced. Producers and consumers notice nothing, and in the end every shard is where it
+    belongs."""
+    processes = cluster(nodes=3, flags=["--shards", "4", "--replace-after-seconds", "3"])
 
-    async with Client(processes.addresses) as client, traffic(client) as flow:
+    async with Client(processes.addresses) as client, trickle(client) as flow:
 
         async def is_settled(*node_ids: str) -> None:
             async def condition() -> bool:
@@ -51,12 +51,9 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
             await until(condition, f"{node_ids} have what belongs to them")
 
         processes.join("n4")
-        processes.join("n5")
-        await is_settled("n1", "n2", "n3", "n4", "n5")
+        await is_settled("n1", "n2", "n3", "n4")
         shares = {n.id: (n.replicas, n.leads) for n in (await client.cluster.status()).nodes}
-        assert {r for r, _ in shares.values()} <= {4, 5} and {
-            leads for _, leads in shares.values()
-        } <= {1, 2}, shares
+        assert set(shares.values()) == {(3, 1)}, shares
 
         await client.cluster.drain("n2")
 
@@ -71,13 +68,15 @@ async def test_a_cluster_grows_and_shrinks_under_load(cluster: Make) -> None:
 
         await until(drained, "n2 has nothing")
         await client.cluster.undrain("n2")
-        await is_settled("n1", "n2", "n3", "n4", "n5")
+        await is_settled("n1", "n2", "n3", "n4")
         await client.cluster.remove("n2")
-        await is_settled("n1", "n3", "n4", "n5")
+        await is_settled("n1", "n3", "n4")
         await ended(processes.nodes["n2"])
         processes.nodes["n2"].start()
         assert processes.nodes["n2"].wait() == 3
         golden(processes.nodes["n2"].text(), "node 'n2' was removed.*used")
+        processes.join("n5")
+        await is_settled("n1", "n3", "n4", "n5")
         before = flow.received
         processes.nodes["n3"].kill()
 
@@ -149,7 +148,7 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
     first = processes.nodes["n1"]
     processes.join("n2")
     processes.join("n3")
-    async with Client(processes.addresses) as client, traffic(client) as flow:
+    async with Client(processes.addresses) as client, trickle(client) as flow:
 
         async def whole() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3")
@@ -182,7 +181,7 @@ async def test_a_founder_that_lost_its_disk_founds_no_second_cluster(cluster: Ma
         first.start()
         before = flow.received
         await until(whole, "it is back")
-        assert flow.received > before
+        await until(lambda: flow.received > before, "messages flow")
         assert {processes.topology(node).cluster_id for node in processes.nodes.values()} == {
             identity
         }
@@ -194,7 +193,7 @@ async def test_a_node_that_was_away_finds_its_cluster_or_its_end(cluster: Make) 
     without."""
     processes = cluster(nodes=3, flags=["--shards", "4"])
     moved = processes.join("n4")
-    async with Client(processes.addresses) as client, traffic(client):
+    async with Client(processes.addresses) as client, trickle(client):
 
         async def whole() -> bool:
             return settled(await client.cluster.status(), "n1", "n2", "n3", "n4")
@@ -327,28 +326,15 @@ async def test_what_must_not_be_is_refused_with_a_remedy(cluster: Make) -> None:
         await ends(left, "has the data .*?this one")
 
 
-def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> None:
+def test_the_status_of_a_cluster_is_for_people_and_programs(
+    cluster: Make, command_line: Callable[..., tuple[int, str, str]]
+) -> None:
     """`cluster status` prints a table or JSON, and its exit code says whether something is
     wrong."""
     processes = cluster(nodes=3, flags=["--shards", "4"])
 
     def spillway(*arguments: str) -> tuple[int, str, str]:
-        address = processes.nodes["n1"].address
-        done = subprocess.run(
-            [
-                sys.executable,
-                "-m",
-                "spillway.cli.main",
-                "cluster",
-                *arguments,
-                "--address",
-                address,
-            ],
-            capture_output=True,
-            text=True,
-            timeout=60,
-        )
-        return done.returncode, done.stdout, done.stderr
+        return command_line("cluster", *arguments, "--address", processes.nodes["n1"].address)
 
     code, text, _ = spillway("status")
     assert code == 0 and "3 nodes, 4 shards, none moving" in text and "wrong" not in text
@@ -366,9 +352,7 @@ def test_the_status_of_a_cluster_is_for_people_and_programs(cluster: Make) -> No
     code, text, _ = spillway("status")
     assert code == 4 and golden(text, r"wrong: node n3.*\n.*?lost")
     processes.join("n4")
-    deadline = time.monotonic() + 60
-    while "4 nodes" not in spillway("status")[1]:
-        assert time.monotonic() < deadline, processes.nodes["n4"].text()
+    block_until(lambda: "4 nodes" in spillway("status")[1], processes.nodes["n4"].text)
     code, text, error = spillway("remove", "n3", "--yes")
     assert code == 0 and "has left the cluster" in text, error
     code, text, _ = spillway("status")
