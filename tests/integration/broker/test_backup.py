@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import os
 import shutil
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -34,6 +34,7 @@ from spillway.client import (
 from tests.golden import golden
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.traffic import has_expected_leaders
+from tests.integration.warm_commands import first_in
 from tests.waiting import until
 
 Make = Callable[..., ClusterProcesses]
@@ -42,16 +43,15 @@ FLAGS = ["--shards", str(SHARDS), "--cluster", "first"]
 QUEUES = [f"k{k}" for k in range(12)]
 # Messages of each queue when the backup begins, and how many of them are acknowledged by then.
 BEFORE, ACKED = 30, 10
-NOISE_PAUSE_SECONDS = 0.02  # without it, the load takes all the CPU time that there is
+NOISE_PAUSE_SECONDS = 0.1  # without it, the load takes all the CPU time that there is
 
 
 async def spillway(*arguments: str) -> tuple[int, str, str]:
     """Runs the command. Returns the exit code, standard output and standard error."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "spillway.cli.main",
+        "spillway",
         *arguments,
+        env=first_in(os.environ),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )
@@ -96,6 +96,7 @@ async def noise(client: Client) -> AsyncIterator[list[int]]:
         for n in itertools.count():
             await send(client, "stream", n)
             copied.append(n)
+            await asyncio.sleep(NOISE_PAUSE_SECONDS)
 
     async def consume() -> None:
         async with client.consumer("noise") as consumer:

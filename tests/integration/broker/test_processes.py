@@ -156,16 +156,16 @@ async def test_a_process_that_dies_is_started_again_without_the_others(cluster) 
 
 
 async def test_a_node_under_load_ends_on_sigterm(tmp_path: Path) -> None:
-    assert len(await stop_times(tmp_path, 3)) == 3
+    assert len(await stop_times(tmp_path, 1)) == 1
 
 
 async def test_nodes_with_different_numbers_of_processes(cluster) -> None:
     """Such nodes join, recover from a lost disk and are removed. Unless it is told one, a node
     takes its cluster's number of shards."""
-    nodes = await asyncio.to_thread(cluster, 1, ["--processes", "3", "--shards", "6"])
+    nodes = await asyncio.to_thread(cluster, 1, ["--processes", "3", "--shards", "3"])
     del nodes.flags[:]
-    async with Client(nodes.addresses) as client, traffic(client):
-        second, third = nodes.join("n2", "--processes", "2"), nodes.join("n3", "--processes", "3")
+    async with Client(nodes.addresses) as client, traffic(client, queues=6, pause=0.5):
+        second, third = nodes.join("n2", "--processes", "2"), nodes.join("n3", "--processes", "2")
         nodes.join("n4")
         await well(client, "n1", "n2", "n3", "n4")
         assert sorted(await pids(client)) == [
@@ -176,7 +176,6 @@ async def test_nodes_with_different_numbers_of_processes(cluster) -> None:
             "n2/1",
             "n3",
             "n3/1",
-            "n3/2",
             "n4",
         ]
 

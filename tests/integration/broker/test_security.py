@@ -55,6 +55,7 @@ from tests.golden import golden
 from tests.integration.certificates import ADMIN_TOKEN, Authority, SecureCluster, bearer
 from tests.integration.cluster_process import ClusterProcesses, NodeProcess
 from tests.integration.plain_client import record
+from tests.integration.warm_commands import first_in
 from tests.waiting import until
 
 LONG = 60.0  # seconds: a test that waits this long has failed
@@ -596,14 +597,14 @@ def spillway(
 ) -> subprocess.CompletedProcess[str]:
     """Runs one command, which must end with this exit code."""
     done = subprocess.run(
-        [sys.executable, "-m", "spillway.cli.main", *arguments],
+        ["spillway", *arguments],
         input=stdin,
         capture_output=True,
         text=True,
         timeout=LONG,
         check=False,
         env={
-            **os.environ,
+            **first_in(os.environ),
             "SPILLWAY_ADDRESS": cluster.nodes["n1"].address,
             "SPILLWAY_TLS_CA": str(cluster.clients.path),
             **env,
