@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.torture.checker import judge
 from tests.torture.faults import Fault, Kill, KillAll, KillConsumer
 from tests.torture.history import read
@@ -48,6 +50,7 @@ def test_killed_nodes_and_consumers_lose_nothing(tmp_path: Path) -> None:
     strike(tmp_path, Loopback(), Kill(3, at_once=False), KillConsumer(0), KillAll(0.0))
 
 
+@pytest.mark.long
 def test_a_network_that_loses_everything_loses_nothing(tmp_path: Path) -> None:
     """Nothing is lost when a leader is cut off silently from all nodes and clients, or is no longer
     heard."""

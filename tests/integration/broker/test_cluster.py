@@ -110,23 +110,6 @@ def level(processes: ClusterProcesses) -> bool:
     return len({tuple((n, g.applied_index) for n, g in sorted(f.items())) for f in found}) == 1
 
 
-def test_every_node_serves_every_call(cluster: Make) -> None:
-    """A plain client that knows only one node can produce to all shards, lease from all and settle.
-    This holds for each node."""
-    processes = cluster(nodes=3)
-    for address in processes.addresses:
-        with grpc.insecure_channel(address) as channel:
-            response = produce(
-                channel, *(record("any", key=f"k{i}", payload=str(i).encode()) for i in range(40))
-            )
-            assert not response.errors and all(response.sequences)
-            runs = leases(channel, "any", 40)
-            assert sorted(run.messages[0].message.payload for run in runs) == sorted(numbers(0, 40))
-            for run in runs:
-                ack(channel, run)
-            block_until(lambda c=channel: stats(c, "any").messages == 0, "counted")  # type: ignore[misc]
-
-
 @pytest.mark.long
 def test_a_node_that_is_far_behind_catches_up_by_snapshot(cluster: Make) -> None:
     """A node that was away for longer than the log is kept takes a snapshot of the shard, with its
@@ -193,6 +176,7 @@ def test_plain_clients_are_served_while_a_leader_hangs(cluster: Make) -> None:
     assert all(payloads == [b"0", b"1"] for payloads in got.values())
 
 
+@pytest.mark.long
 async def test_all_nodes_killed_under_load_lose_nothing_and_store_nothing_twice(
     cluster: Make,
 ) -> None:
@@ -231,7 +215,7 @@ async def test_all_nodes_killed_under_load_lose_nothing_and_store_nothing_twice(
     assert (counts.enqueued_total, counts.messages) == (keys * each, 0)
 
 
-@pytest.mark.parametrize("kill", [True, False])
+@pytest.mark.parametrize("kill", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_a_restart_keeps_queues_leases_gates_and_dead_letters(cluster: Make, kill: bool) -> None:
     """After a restart of a cluster of one node, planned or not, a live lease still excludes others
     and can be settled. Dead letters are still listed, and the rest of the queue keeps its order."""

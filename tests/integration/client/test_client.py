@@ -126,7 +126,7 @@ def test_the_client_for_threads_against_a_node(cluster: Cluster) -> None:
         assert client.admin.destination_stats("d").messages == 0
 
 
-@pytest.mark.parametrize("credit", [1, 64])
+@pytest.mark.parametrize("credit", [1, pytest.param(64, marks=pytest.mark.long)])
 def test_credit_is_shared_by_three_nodes(cluster: Cluster, credit: int) -> None:
     """All queues drain, in order, whether a consumer has more or less credit than there are nodes.
     Nothing stays leased or unsettled."""
@@ -156,6 +156,7 @@ def test_credit_is_shared_by_three_nodes(cluster: Cluster, credit: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_a_killed_node_costs_nothing_but_time(cluster: Cluster) -> None:
     """Each node in turn is killed and restarted under load. Every acknowledged record arrives once
     and in order, and nothing has to wait for a lease to expire."""
@@ -276,6 +277,7 @@ def test_a_frozen_node_is_worked_around(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_without_a_majority_sends_time_out_and_later_work(cluster: Cluster) -> None:
     """While two of three nodes are down, nothing is acknowledged. When they are back, what was sent
     is stored once."""
