@@ -25,7 +25,7 @@ from tests.web.browser import (
     change,
     chromium,
     inspect,
-    photograph,
+    inspect_variant,
     settled,
     shows,
     stays_text,
@@ -429,7 +429,7 @@ def test_an_event_lists_the_destination_that_has_not_chosen_it(page, server):
     page.get_by_role("link", name="Viewed").click()
     expect(page.locator("section h2")).to_have_text(["takes-all delivered", "takes-few not chosen"])
     in_its_words(page)
-    photograph(page, "portal-event-not-chosen")
+    inspect_variant(page, "portal-event-not-chosen")
 
 
 def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(page, server):
@@ -475,7 +475,7 @@ def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(pa
     expect(dialog.get_by_label("Also delete waiting events")).not_to_be_checked()
     expect(dialog).to_contain_text("does not affect the 6 waiting events")
     in_its_words(page)
-    photograph(page, "portal-keep-backlog")
+    inspect_variant(page, "portal-keep-backlog")
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("Saved")
     page.keyboard.press("Escape")
@@ -569,7 +569,7 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
     dialog.get_by_text("Choose events").click()
     dialog.get_by_label("Other event names").fill("order completed")
     expect(dialog).to_contain_text("receives none of your events. Did you mean “Order Completed”?")
-    photograph(page, "portal-near-miss")
+    inspect_variant(page, "portal-near-miss")
     button(dialog, "Connect").click()
     expect(dialog).to_contain_text("The destination is connected")
     button(dialog, "Close").click()
@@ -591,13 +591,13 @@ def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_
         "None of your last 15 events is of a kind that this destination accepts"
     )
     in_its_words(page)
-    photograph(page, "portal-warnings")
+    inspect_variant(page, "portal-warnings")
     follow(page, "ads")
     expect(
         page.get_by_role("row").filter(has_text="No consent to a required category")
     ).to_contain_text("12")
     in_its_words(page)
-    inspect(page, "portal-drops")
+    inspect_variant(page, "portal-drops")
 
 
 @pytest.mark.parametrize(
@@ -815,7 +815,7 @@ def test_the_console_shows_optional_defaults_and_leaves_them_to_the_customer(pag
     expect(dialog.get_by_label("Merge users")).to_be_checked()
     expect(dialog.locator(".command")).to_contain_text("history=true")
     settled(page)
-    inspect(page, "console-choices")
+    inspect_variant(page, "console-choices")
     button(dialog, "Subscribe").click()
     expect(dialog).to_contain_text("The customer is subscribed")
     assert values_of(server, name, "helped") == {"history": "true"}

@@ -15,7 +15,7 @@ from testkit import bridge
 from tests.hub import production_hub
 from tests.integration.certificates import Authority
 from tests.waiting import block_until
-from tests.web.browser import NEEDS_CHROMIUM, button, chromium, inspect, shows, tab
+from tests.web.browser import NEEDS_CHROMIUM, button, chromium, inspect, inspect_variant, shows, tab
 from tests.web.test_portal import card, follow
 from tests.web.test_portal_recipes import enter
 
@@ -105,7 +105,7 @@ def connect_three(page):
     button(card(page, "Braze"), "Connect").click()
     dialog.get_by_label("Instance").select_option("https://rest.fra-01.braze.eu")
     fill(dialog, {"API key": WRONG_KEY})
-    inspect(page, "portal-catalog-form")
+    inspect_variant(page, "portal-catalog-form")
     # The mock quotes the key in its response.
     connect(dialog, "The test event has not arrived")
 

@@ -31,7 +31,7 @@ from tests.web.browser import (
     change,
     chromium,
     inspect,
-    photograph,
+    inspect_variant,
     settled,
     shows,
     tab,
@@ -444,7 +444,7 @@ def test_nothing_is_up_to_date_while_it_lacks_settings_or_skips_all_events(page,
     dialog.get_by_label("Order Completed", exact=True).check()
     expect(dialog.get_by_label("Filter")).to_have_count(0)
     expect(dialog).to_contain_text("only events with this name")
-    photograph(page, "portal-ticks")
+    inspect_variant(page, "portal-ticks")
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("Saved")
     send(
@@ -516,7 +516,7 @@ def test_a_customer_reads_its_log_and_skips_the_event_that_holds_up_a_user(page,
     expect(page.locator(".card button")).to_have_count(0)
     enter(page, world, "acme")
     expect(card(page, "Acme CRM")).to_contain_text("blocked")
-    photograph(page, "portal-cards")
+    inspect_variant(page, "portal-cards")
     follow(page, "Acme CRM")
     expect(
         page.locator("section").filter(has_text="Blocked users").locator("tbody tr")

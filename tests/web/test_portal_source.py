@@ -20,6 +20,7 @@ from tests.web.browser import (
     change,
     chromium,
     inspect,
+    inspect_variant,
     photograph,
     settled,
     shows,
@@ -180,6 +181,7 @@ def test_a_customer_sends_an_event_sees_its_violation_and_hides_a_field(page, hu
     open_tab(page, "Deliveries")
     inspect(page, "portal-deliveries")
     open_tab(page, "Destinations")
+    inspect_variant(page, "portal-destinations")
     follow(page, "Acme CRM")
     shows(page, "properties.email")
 
@@ -196,7 +198,7 @@ def test_a_customer_adds_a_source_and_sees_its_events_only_there(page, hub):
     dialog.get_by_label("Name", exact=True).fill("My Site")
     expect(dialog).to_contain_text("lower-case")
     in_its_words(page)
-    photograph(page, "portal-add-source")
+    inspect_variant(page, "portal-add-source")
     button(dialog, "Cancel").click()
     change(page, "Add source", "1 more source", "was added", verb="Add", Name="dev")
     expect(picker).to_have_value("dev")
@@ -214,7 +216,7 @@ def test_a_customer_adds_a_source_and_sees_its_events_only_there(page, hub):
     assert hub.request("/v1/batch", {"batch": batch}, token=key)[0] == 200
     expect(arrivals).to_have_count(2)
     expect(arrivals.filter(has_text="Order Completed")).to_have_count(1)
-    inspect(page, "portal-second-source")
+    inspect_variant(page, "portal-second-source")
     block_until(lambda: len(received(hub, "umbrella~dev", "hooks")) == 2)
     open_tab(page, "Deliveries")
     page.reload()
@@ -398,7 +400,7 @@ def test_an_operator_rotates_a_key_and_sees_live_events_and_usage(page, hub):
     assert ["expire_time" in key for key in keys()] == [True, False]
     assert status_with(secret) == 200
     expect(page.locator(".json")).to_contain_text("Signed Up")
-    inspect(page, "source")
+    inspect_variant(page, "source")
 
     change(page, "Revoke", "rejected", "revoked", within=page.locator(".setup li").last)
     assert ["expire_time" in key for key in keys()] == [True]
@@ -430,7 +432,7 @@ def test_a_customer_names_and_limits_its_key_within_the_operators_limit(page, hu
     dialog.get_by_label("Rate limit").fill("")
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("from 1 to 50")
-    inspect(page, "portal-edit-key")
+    inspect_variant(page, "portal-edit-key")
     button(dialog, "Cancel").click()
     typed = {"Name": "iOS app", "Rate limit": "20"}
     change(page, "Edit", "stays the same", "Saved", within=rows, verb="Save", **typed)
