@@ -22,6 +22,7 @@ from spillway.client import Client, DeliveryPolicy, Destination, Limit, TenantPo
 
 from testkit.ports import free_ports
 from tests.golden import golden
+from tests.integration import warm_commands
 from tests.integration.broker.test_probes import check as health_of
 from tests.integration.cluster_process import ClusterProcesses
 from tests.integration.terminal import Terminal
@@ -602,7 +603,12 @@ def test_commands_and_options_are_completed(run: Run) -> None:
             "COMP_CWORD": str(words.count(" ")),
         }
         return subprocess.run(
-            PROGRAM, env=env, capture_output=True, text=True, check=True, timeout=SECONDS_MAX
+            ["spillway"],
+            env=warm_commands.first_in(env),
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=SECONDS_MAX,
         ).stdout.split()
 
     assert completed("spillway des") == ["destination"]

@@ -1,5 +1,5 @@
-"""Runs every example in the help of the commands, exactly as written, against real nodes. A line
-that needs a shell runs in one. The others run in this process, which takes a tenth of the time."""
+"""Runs every example in the help of the commands against real nodes. A line that needs a shell runs
+in one. The others run in this process, which takes a tenth of the time."""
 
 from __future__ import annotations
 
@@ -55,7 +55,6 @@ UNFILLED = {
     "token",
     "export",
     "secret",
-    "cluster",
     "backup",
     "bench",
     "context",
@@ -66,6 +65,7 @@ UNFILLED = {
     "init",
     "hub",
 }
+RUN_BY_PAGES = ("spillway dev", "spillway dev --example")  # start/setup.md and the quickstart
 # These run until they are ended.
 GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest|tail)\b|--watch")
 # Printed once it works.
@@ -83,21 +83,32 @@ SAYS = {
 
 
 LEAVES = list(load("cli_page").leaves())
-# Commands that park destinations or take nodes away run after the others.
+# The dispatcher parks destinations, so it runs after the others.
 GROUPS = sorted(
-    dict.fromkeys(leaf.path[0] for leaf in LEAVES),
-    key=lambda name: ("dispatch", "cluster").index(name) if name in ("dispatch", "cluster") else -1,
+    dict.fromkeys(leaf.path[0] for leaf in LEAVES if leaf.path[0] != "cluster"),
+    key=lambda name: name == "dispatch",
 )
+
+
+def examples_of(group: str) -> list[str]:
+    """Returns the examples of a command or group, without those that a page runs."""
+    return [
+        example
+        for leaf in LEAVES
+        if leaf.path[0] == group
+        for example in leaf.examples
+        if example not in RUN_BY_PAGES
+    ]
 
 
 class World:
     """Provides a cluster, a directory with the files that the examples name, and a home."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, nodes: int) -> None:
         # Each shard has one replica, so that one of the nodes can leave.
         private, public = new_key()
         self.cluster = ClusterProcesses(
-            directory, 3, ["--replicas", "1", "--shards", "2", "--seal-public-key", public.text]
+            directory, nodes, ["--replicas", "1", "--shards", "2", "--seal-public-key", public.text]
         )
         self.cluster.start()
         self.address = self.cluster.addresses[0]
@@ -175,6 +186,8 @@ class World:
             with sync.Client(self.address) as client:
                 key, _ = client.admin.create_write_key("billing", "acme")
             line = re.sub(r"\b[0-9a-f]{12}\b", key.token_id, line)
+        if line.startswith("spillway bench"):  # it takes all the CPU time that it can get
+            line = line.replace("--for 2s", "--for 300ms")
         ports = free_ports(2)
         env = self.env | {
             "SPILLWAY_LISTEN": f"127.0.0.1:{ports[0]}",
@@ -216,7 +229,11 @@ class World:
         log = self.directory / "log"
         with log.open("wb") as out:
             process = subprocess.Popen(
-                ["bash", "-c", f"exec {line}"], cwd=self.directory, env=env, stdout=out, stderr=out
+                ["bash", "-c", f"exec {line}"],
+                cwd=self.directory,
+                env=warm_commands.first_in(env, servers=True),
+                stdout=out,
+                stderr=out,
             )
         try:
             says = SAYS[line.split()[1]]
@@ -234,10 +251,20 @@ class World:
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    """Provides one world for all examples."""
-    world = World(tmp_path_factory.mktemp("examples"))
+    """Provides one world for all examples that need only one node."""
+    world = World(tmp_path_factory.mktemp("examples"), nodes=1)
     try:
         yield world
+    finally:
+        world.cluster.end()
+
+
+def test_examples_that_take_nodes_away_work(tmp_path: Path) -> None:
+    world = World(tmp_path, nodes=3)
+    try:
+        world.type("spillway cluster status --until-healthy --timeout 60s")
+        for example in examples_of("cluster"):
+            world.type(example)
     finally:
         world.cluster.end()
 
@@ -292,7 +319,7 @@ def test_examples_of_help_work(world: World, group: str) -> None:
         schema = {"properties": {"properties": {"additionalProperties": True}}}
         rule = {"key": "Paid", "type": "TRACK", "version": 1, "jsonSchema": schema}
         (world.directory / "segment-rules.json").write_text(json.dumps({"rules": [rule]}))
-    if group in ("cluster", "check"):
+    if group == "check":
         world.type("spillway cluster status --until-healthy --timeout 60s")
     if group == "backup":
         shutil.rmtree(world.directory / "backup-1", ignore_errors=True)
@@ -301,7 +328,7 @@ def test_examples_of_help_work(world: World, group: str) -> None:
     with production_hub(world.directory / "trial") if group == "hub" else nullcontext() as hub:
         if hub:
             shutil.copy(hub.config / "seal-keys.pem", world.directory / "hub-keys.pem")
-        for example in (one for leaf in LEAVES if leaf.path[0] == group for one in leaf.examples):
+        for example in examples_of(group):
             if group not in UNFILLED:
                 world.fill(dead_letter=group == "dead-letter")
             if "delete-endpoint" in example:

@@ -386,8 +386,13 @@ def test_the_guide_leads_from_segments_api_to_a_connected_source(hub, run, tmp_p
     assert stored["drop_fields"] == ["traits.phone"]
 
 
-def test_a_company_with_1000_sources_moves_while_its_library_keeps_sending(hub, move):
-    slugs = [f"app-{number}" for number in range(1000)]
+@pytest.mark.parametrize(
+    ("size", "plans", "tools"), [(204, 3, 54), pytest.param(1000, 10, 253, marks=pytest.mark.long)]
+)
+def test_a_large_company_moves_while_its_library_keeps_sending(hub, move, size, plans, tools):
+    """It has more sources than one call takes."""
+    app, customer = f"app{size}", f"big{size}"
+    slugs = [f"{app}-{number}" for number in range(size)]
     sources, destinations = [*map(source, slugs)], [*map(amplitude, slugs[:4] + slugs[4::4])]
     destinations[1]["enabled"] = False
     files = files_of(
@@ -397,15 +402,15 @@ def test_a_company_with_1000_sources_moves_while_its_library_keeps_sending(hub, 
         planned=sources[::100],
         settings=[schema_settings(slug, track=BLOCKING) for slug in slugs[::100]],
     )
-    assert not accepts(hub, key_of("app-900"))
-    done = move(files, "--customer", "big")
+    assert not accepts(hub, key_of(f"{app}-200"))
+    done = move(files, "--customer", customer)
     kinds = "source", "write key", "tracking plan", "destination"
-    assert [len(names(done, "created", kind)) for kind in kinds] == [1000, 1000, 10, 253]
-    assert names(done, "not_carried_over", "destination") == ["big~app-2/amplitude"]
-    assert len(hub.call("ListSources", customer="big")["sources"]) == 1001
-    assert settings_of(hub, "amplitude", "big~app-8")["http"]["values"]["api_key"].startswith(
-        "sealed:"
-    )
+    assert [len(names(done, "created", kind)) for kind in kinds] == [size, size, plans, tools]
+    assert names(done, "not_carried_over", "destination") == [f"{customer}~{app}-2/amplitude"]
+    assert len(hub.call("ListSources", customer=customer)["sources"]) == size + 1
+    assert settings_of(hub, "amplitude", f"{customer}~{app}-8")["http"]["values"][
+        "api_key"
+    ].startswith("sealed:")
 
     errors, sent, stop = [], [], threading.Event()
 
@@ -421,23 +426,24 @@ def test_a_company_with_1000_sources_moves_while_its_library_keeps_sending(hub, 
             client.track("ada", "Order Completed", {"total": len(sent)})
             sent.append(len(sent))
 
-    for slug in ("app-1", "app-2", "app-3"):
+    for slug in (f"{app}-1", f"{app}-2", f"{app}-3"):
         library(slug).track("bob", "Signed Up")
     imported = state_of(hub)
-    sender = threading.Thread(target=keep_sending, args=(library("app-900"),))
+    sender = threading.Thread(target=keep_sending, args=(library(f"{app}-200"),))
     sender.start()
     try:
-        again = move(files, "--customer", "big")
+        again = move(files, "--customer", customer)
     finally:
         stop.set()
         sender.join()
-    assert not again["created"] and not again["changed"] and len(again["unchanged"]) == 2263
+    assert not again["created"] and not again["changed"]
+    assert len(again["unchanged"]) == 2 * size + plans + tools
     assert state_of(hub) == imported
 
-    block_until(lambda: len(events_at_amplitude(hub, "app-900")) >= len(sent))
-    block_until(lambda: events_at_amplitude(hub, "app-3"))
+    block_until(lambda: len(events_at_amplitude(hub, f"{app}-200")) >= len(sent))
+    block_until(lambda: events_at_amplitude(hub, f"{app}-3"))
     totals = [
-        event["event_properties"].get("total") for event in events_at_amplitude(hub, "app-900")
+        event["event_properties"].get("total") for event in events_at_amplitude(hub, f"{app}-200")
     ]
     assert totals == sent and sent and not errors
-    assert not events_at_amplitude(hub, "app-1") and not events_at_amplitude(hub, "app-2")
+    assert not events_at_amplitude(hub, f"{app}-1") and not events_at_amplitude(hub, f"{app}-2")

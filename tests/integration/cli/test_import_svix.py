@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from spillway.cli.commands.importing.svix_applying import AT_ONCE
 from spillway.cli.commands.importing.svix_marks import svix_id_of
 from spillway.client import Client, Endpoint, Record, Tenant, sync
 from spillway.contract.http.seal_keys import new_key
@@ -117,9 +118,12 @@ async def exported_by_script(applications):
     return [json.loads(line) for line in export.splitlines()]
 
 
-async def test_a_company_moves_in_with_a_thousand_endpoints(node, hub):
-    """Each of 250 customers has an endpoint for all events, one for paid invoices, one for a
-    channel, and one that every other customer has disabled."""
+@pytest.mark.parametrize("customers", [52, pytest.param(250, marks=pytest.mark.long)])
+async def test_a_company_moves_in_with_more_endpoints_than_a_call_takes(node, hub, customers):
+    """Each customer has an endpoint for all events, one for paid invoices, one for a channel, and
+    one that every other customer has disabled."""
+    total = 4 * customers
+    assert total > AT_ONCE
     received, secrets = set(), {}
 
     async def receive(request):
@@ -136,7 +140,7 @@ async def test_a_company_moves_in_with_a_thousand_endpoints(node, hub):
     receivers.router.add_post("/{name}", receive)
     async with TestServer(receivers) as server:
         applications = []
-        for i in range(250):
+        for i in range(customers):
             kinds = {
                 "all": {"description": "Everything"},
                 "paid": {"eventTypes": ["invoice.paid"], "throttleRate": 50},
@@ -152,7 +156,7 @@ async def test_a_company_moves_in_with_a_thousand_endpoints(node, hub):
                 endpoints.append(endpoint(name, headers=headers, **own, **fields))
             applications.append(application(f"c{i}", *endpoints))
         # The script makes five requests for each endpoint, so it exports only a part.
-        exported = await exported_by_script(applications[:10]) + applications[10:]
+        exported = await exported_by_script(applications[:4]) + applications[4:]
 
         def move():
             # The receivers run on this machine.
@@ -162,11 +166,11 @@ async def test_a_company_moves_in_with_a_thousand_endpoints(node, hub):
             tried = hub.move(*exported, options=("--trusted", "--dry-run"))
             assert hub.stored() == before
             assert hub.move(*exported, options=("--trusted",)) == tried | {"dry_run": False}
-            assert len(tried["created"]) == 1000 and not tried["not_carried_over"]
+            assert len(tried["created"]) == total and not tried["not_carried_over"]
 
             before = hub.stored()
             again = hub.move(*reversed(exported), options=("--trusted",))
-            assert len(again["unchanged"]) == 1000 and not (again["created"] or again["changed"])
+            assert len(again["unchanged"]) == total and not (again["created"] or again["changed"])
             assert hub.stored() == before
             assert all(
                 secret.startswith("sealed:")
@@ -178,12 +182,12 @@ async def test_a_company_moves_in_with_a_thousand_endpoints(node, hub):
         paid, created = b'{"type": "invoice.paid"}', b'{"type": "user.created"}'
         records = [
             Record(hub.route, body, f"c{i}", id=name, headers=headers)
-            for i in range(250)
+            for i in range(customers)
             for name, body, headers in (("1", paid, {}), ("2", created, {"channel.Zone:1": ""}))
         ]
         expected = {
             (f"c{i}-{kind}", name, body)
-            for i in range(250)
+            for i in range(customers)
             for name, body, chooser in (("1", paid, "paid"), ("2", created, "eu"))
             for kind in ("all", chooser, *["spare"] * (i % 2 == 0))
         }

@@ -246,10 +246,10 @@ def test_the_page_switches_tools_by_command_file_and_http(spillway, admin, serve
     spillway("route", "delete", "track")
 
 
-def test_a_route_with_hundreds_of_tools(spillway, admin, server):
+def test_a_route_with_more_tools_than_could_get_all_events(spillway, admin, server):
     """It survives an export, and texts about it stay short. A file of many calls is checked whole,
     and keeps stored filters."""
-    tools = [f"many-{n}" for n in range(300)]
+    tools = [f"many-{n}" for n in range(70)]
     admin.update_destinations([Destination(name, http=OWN_URLS) for name in tools], create=True)
     spillway("route", "create", "many", *tools, "--by-subscription")
     route = admin.get_route("many")
@@ -270,7 +270,7 @@ def test_a_route_with_hundreds_of_tools(spillway, admin, server):
         assert spillway("route", "apply", file=text) == "many: unchanged\n"
     assert spillway("route", "show", "many").count(
         "subscribers"
-    ) == 299 and "299 targets" in spillway("route", "list")
+    ) == 69 and "69 targets" in spillway("route", "list")
 
     admin.subscribe("many", "c1", "many-3", filter="true")
     rows = [
