@@ -96,8 +96,15 @@ def browser():
         yield made
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def page(browser, server):
+    with tab(browser, server) as made:
+        yield made
+
+
+@pytest.fixture
+def own_page(browser, server):
+    """Provides a new tab, for a test that changes the tab or listens to all its requests."""
     with tab(browser, server) as made:
         yield made
 
@@ -268,7 +275,8 @@ def test_a_queue_is_found_by_name_and_long_payloads_are_cut(page, server):
     assert tenant < key, "names that are written from right to left must not change places"
 
 
-def test_trouble_is_told_once_and_goes_when_it_is_over(page):
+def test_trouble_is_told_once_and_goes_when_it_is_over(own_page):
+    page = own_page
     page.visit("show", destination="nowhere")
     expect(page.get_by_role("alert")).to_have_text(["Destination 'nowhere' does not exist"])
 
@@ -427,7 +435,10 @@ OWN = {"read": (), "manage": ("Edit",)}
 @pytest.mark.parametrize(
     ("action", "tenants"), [pytest.param("read", "*", marks=pytest.mark.long), ("manage", "acme")]
 )
-def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(page, server, action, tenants):
+def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(
+    own_page, server, action, tenants
+):
+    page = own_page
     token, answers = server.make_token(action, destinations="billing", tenants=tenants), []
     page.on(
         "requestfinished",
@@ -460,7 +471,8 @@ def test_a_token_that_only_reads_is_offered_no_change_and_no_payload(page, serve
     assert answers and all(one.ok for one in answers)
 
 
-def test_a_customer_sees_only_its_own_until_its_token_is_revoked(page, server):
+def test_a_customer_sees_only_its_own_until_its_token_is_revoked(own_page, server):
+    page = own_page
     token, answers = server.make_token("admin", destinations="billing", tenants="acme"), []
     page.on(
         "requestfinished",
@@ -486,9 +498,9 @@ def test_a_customer_sees_only_its_own_until_its_token_is_revoked(page, server):
     expect(page.locator("h1")).to_have_text("Sign in")
 
 
-def test_the_token_leaves_room_for_the_password_of_a_proxy(page, server):
+def test_the_token_leaves_room_for_the_password_of_a_proxy(own_page):
     """A 401 would make the browser ask for that password again."""
-    responses = []
+    page, responses = own_page, []
     page.set_extra_http_headers({"Authorization": "Basic YTpi"})
     page.on("response", lambda response: responses.append(response.status))
     page.visit(token="wrong")
@@ -514,7 +526,9 @@ def test_a_dialog_that_was_closed_does_not_take_the_next_one_with_it(page, serve
     assert page.locator("dialog[open]").count() == 1
 
 
-def test_the_keyboard_is_enough(page, server):
+def test_the_keyboard_is_enough(own_page, server):
+    page = own_page
+
     def go_to(text):
         tab_to(page, text)
         page.keyboard.press("Enter")

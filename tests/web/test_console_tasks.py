@@ -52,7 +52,7 @@ def browser():
         yield made
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def page(browser, server):
     with tab(browser, server) as made:
         made.add_init_script(COUNT_CLICKS)
