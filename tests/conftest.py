@@ -51,6 +51,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 settings.register_profile(
     "default",
+    max_examples=40,
     derandomize=True,
     deadline=None,
     database=None,

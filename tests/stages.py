@@ -67,7 +67,8 @@ QUICK = (
     "tests/scenarios",
     "tests/unit",
     "tests/simulation/priced",
-    "tests/simulation/cluster/test_cluster_simulation.py::test_a_seed_is_a_run",
+    "tests/simulation/cluster/test_cluster_simulation.py::"
+    "test_a_cluster_keeps_its_promises_whatever_fails[14]",
 )
 GO_TEST_SECONDS_MAX = 1200  # a test may have to fill Go's cache first
 

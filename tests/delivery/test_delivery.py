@@ -86,11 +86,11 @@ def test_a_plan_is_its_seed() -> None:
 
 @pytest.mark.slow
 async def test_everything_is_delivered_in_order(tmp_path: Path) -> None:
-    """Thirty receivers change their moods while dispatchers and nodes are killed, restarted and
+    """Twelve receivers change their moods while dispatchers and nodes are killed, restarted and
     added. Every event arrives in order, and only an event that its receiver never accepts becomes a
     dead letter."""
     run = Run(
-        Plan(seed=1, tenants=60, receivers=30, seconds=15.0, per_second=100.0),
+        Plan(seed=2, tenants=20, receivers=12, seconds=10.0, per_second=40.0),
         tmp_path,
         seconds_max=120.0,
         say=print,

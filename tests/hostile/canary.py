@@ -20,7 +20,7 @@ from spillway.v1.queue_service_pb2 import (
 from spillway.v1.queue_service_pb2_grpc import QueueServiceStub
 
 ANSWER_SECONDS = 30.0  # a node under attack is slow, but it answers
-PAUSE_SECONDS = 0.02
+PAUSE_SECONDS = 0.1
 
 
 class Canary:

@@ -139,7 +139,7 @@ class Tests:
         self._modules = {module.nodeid: module for module in modules}
         # One failing example is enough, so it is not shrunk.
         phases = (Phase.explicit, Phase.generate)
-        settings.register_profile("mutation", settings.default, phases=phases)
+        settings.register_profile("mutation", settings.default, max_examples=100, phases=phases)
         settings.load_profile("mutation")
         return True
 
