@@ -6,8 +6,10 @@ import shutil
 import socket
 import subprocess
 import sys
+from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -33,6 +35,7 @@ from spillway.system.stores import open_store
 from spillway.warehouse import metrics, sync, watermarks
 from spillway.warehouse.loader import Loader, Settings
 from spillway.warehouse.syncer import ERROR, FAILED
+from spillway.warehouse.workers import Workers
 
 from tests.integration.cluster_process import ClusterProcesses
 from tests.unit.warehouse.calls import PAST_MS, archived, track
@@ -40,6 +43,10 @@ from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("warehouse")
 only_postgres = pytest.mark.parametrize("warehouse", ["postgres"], indirect=True)
+# For what the loader does alike for all kinds. test_writers.py and tests/promises try each kind.
+postgres_in_ci = pytest.mark.parametrize(
+    "warehouse", ["postgres", pytest.param("parquet", marks=pytest.mark.long)], indirect=True
+)
 PRIVATE_KEY, PUBLIC_KEY = new_key()
 
 
@@ -53,6 +60,13 @@ def address(tmp_path_factory):
         yield nodes.addresses[0]
     finally:
         nodes.end()
+
+
+@pytest.fixture(scope="module")
+def workers():
+    """Is a pool that outlasts each test's loader, as starting a worker costs more than a test."""
+    with closing(Workers()) as pool:
+        yield SimpleNamespace(session=pool.session, close=lambda: None)
 
 
 class Hub:
@@ -143,7 +157,8 @@ class Hub:
 
 
 @pytest.fixture
-async def hub(address, warehouse, tmp_path, monkeypatch):
+async def hub(address, warehouse, workers, tmp_path, monkeypatch):
+    monkeypatch.setattr("spillway.warehouse.syncer.Workers", lambda: workers)
     monkeypatch.setattr(watermarks, "LINGER_SECONDS", 0)  # few tenants could share a call
     async with Client(address) as client:
         hub = Hub(client, warehouse, tmp_path)
@@ -158,6 +173,7 @@ async def hub(address, warehouse, tmp_path, monkeypatch):
         await running
 
 
+@postgres_in_ci
 async def test_chosen_events_consent_and_erasure_reach_the_tables(hub):
     await hub.connect(events=("Paid",))
     await hub.send(track(1))
@@ -173,6 +189,7 @@ async def test_chosen_events_consent_and_erasure_reach_the_tables(hub):
     assert await hub.loaded() == ["m2", "m6"]
 
 
+@postgres_in_ci
 async def test_tables_wait_for_their_route_and_lose_nothing(hub):
     production, development = routes = f"{hub.name}-production", f"{hub.name}-development"
     for route in routes:
@@ -226,6 +243,7 @@ async def test_disconnecting_deletes_only_the_connection_and_tells_of_erasures(h
     assert await hub.loaded() == ["m2"]
 
 
+@postgres_in_ci
 async def test_an_erasure_names_the_warehouse_until_its_rows_are_gone(hub):
     await hub.send(track(1))
     await hub.send(track(2), "bob")
@@ -300,6 +318,7 @@ async def test_a_locked_table_is_named_and_is_no_failure_of_the_warehouse(hub):
     assert await hub.loaded() == ["m1"] and not hub.loader.syncer.syncs[hub.name, FAILED]
 
 
+@postgres_in_ci
 async def test_a_reload_adds_what_an_earlier_plan_has_held(hub):
     plan = {"on_violation": "hold", "events": {"Paid": {"required": ["note"]}}}
     await hub.admin.set_plan(hub.name, json.dumps(plan))
@@ -318,6 +337,7 @@ async def test_a_reload_adds_what_an_earlier_plan_has_held(hub):
     assert len(set(hub.warehouse.select("user_id", "tracks"))) == 2
 
 
+@postgres_in_ci
 async def test_names_beyond_the_limit_on_tables_are_reported_until_a_reload(hub):
     async def set_limit(tables_max):
         destination = hub.warehouse.destination
@@ -388,6 +408,7 @@ async def test_a_sync_that_fails_after_a_commit_reports_its_violations(hub, monk
     assert {one.field: one.count for one in violations}["note"] == 2
 
 
+@postgres_in_ci
 async def test_history_is_loaded_in_steps_from_the_chosen_time(hub, monkeypatch):
     monkeypatch.setattr(sync, "COMMIT_EVENTS", 1)
     monkeypatch.setattr("spillway.warehouse.loader.SYNC_SECONDS", 0)
