@@ -7,6 +7,7 @@ import shutil
 from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 
 import duckdb
@@ -215,6 +216,7 @@ def test_users_of_merged_calls_are_erased_although_that_takes_many_steps(warehou
     assert not warehouse.ids("users")
 
 
+@cache
 def many_copies(count):
     """Returns a file of a few KB that has one text of 3 MiB many times."""
     path = f"/proc/self/fd/{(descriptor := os.memfd_create('file'))}"

@@ -10,6 +10,7 @@ import sys
 from contextlib import ExitStack, closing
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from functools import cache
 from types import SimpleNamespace
 from unittest.mock import patch
 from uuid import UUID
@@ -37,7 +38,6 @@ pytestmark = [
     pytest.mark.skipif(not WEED.exists(), reason="needs `make seaweedfs`"),
     pytest.mark.xdist_group("iceberg"),
 ]
-both_catalogs = pytest.mark.parametrize("lake", ["rest", "glue"], indirect=True)
 
 # Its modules are named and not imported, so that collecting the tests does not load Arrow.
 ICEBERG = iceberg.__name__
@@ -105,9 +105,20 @@ class Lake:
         self.table(name).transaction().set_properties(properties).commit_transaction()
 
 
+@pytest.fixture(scope="module")
+def shared_sessions():
+    """Makes one session of boto3 for each set of keys. pyiceberg makes two for each writer, only to
+    sign its requests, and they cost as much as a commit."""
+    import boto3
+
+    return cache(boto3.Session)
+
+
 @pytest.fixture
-def lake(request, tmp_path):
-    connection = request.getfixturevalue(getattr(request, "param", "rest"))
+def lake(request, shared_sessions, tmp_path, monkeypatch):
+    connection = request.getfixturevalue(catalog := getattr(request, "param", "rest"))
+    if catalog == "rest":
+        monkeypatch.setattr("boto3.Session", shared_sessions)
     with patch.dict(os.environ, isolated(tmp_path), clear=True), ExitStack() as stack:
         yield Lake(connection, stack)
 
@@ -169,7 +180,10 @@ def test_plain_parquet_takes_names_in_other_scripts_in_a_bucket(rest, tmp_path):
     check_a_name_in_another_script(folder)
 
 
-@both_catalogs
+# In CI, tests/promises has real workers load the REST catalog.
+@pytest.mark.parametrize(
+    "lake", [pytest.param("rest", marks=pytest.mark.long), "glue"], indirect=True
+)
 async def test_a_real_worker_loads_adds_columns_and_erases(lake, tmp_path):
     first = [
         event(1, properties={"total": 10}),
@@ -236,7 +250,7 @@ def test_a_reload_adds_only_missing_rows_even_after_snapshots_have_expired(lake,
     assert len(lake.table("tracks").snapshots()) == 2
 
 
-@both_catalogs
+@pytest.mark.parametrize("lake", ["rest", "glue"], indirect=True)
 def test_an_overtaken_writer_changes_nothing_even_if_the_table_allows_retries(lake):
     load(lake.writer(), event(0, event=None))
     lake.set_properties("tracks", {"commit.retry.num-retries": "4"})

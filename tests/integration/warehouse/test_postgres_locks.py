@@ -190,11 +190,9 @@ STEPS = [
     "drop trigger slow on tracks",
     "create index concurrently on tracks (event)",
 ]
-PART_EVENTS = 5000
 
 
-def call_for(number):
-    step = number // PART_EVENTS
+def call_for(number, step):
     if number % 10 == 0:
         return identify(f"u{number % 3000}", plan=f"plan{step}", **{f"t{step}": number})
     url = (
@@ -233,7 +231,11 @@ def sync_until_loaded(owned, events):
             return owned.sync([one for one in events if (one.unix_ms, 1, one.sequence) > cursor])
 
 
-def test_the_owner_works_undisturbed_while_50000_events_load(owned):
+@pytest.mark.parametrize("count", [10_000, pytest.param(50_000, marks=pytest.mark.long)])
+def test_the_owner_works_undisturbed_while_many_events_load(owned, count, monkeypatch):
+    size = count // len(STEPS)
+    # A part takes several statements. For 50,000 events, this is the real limit.
+    monkeypatch.setattr(f"{session.__package__}.loading.STATEMENT_ROWS_MAX", size * 2 // 5)
     owned.load(track(2, total=1, code="first", url="/", step=0))
     report, ended = owned.session(), threading.Event()
     dump = max(Path("/usr/lib/postgresql").glob("*/bin/pg_dump"))
@@ -242,8 +244,8 @@ def test_the_owner_works_undisturbed_while_50000_events_load(owned):
         dashboard = pool.submit(refresh_dashboard, owned.session(), ended)
         try:
             for part, step in enumerate(STEPS):
-                numbers = range(part * PART_EVENTS, (part + 1) * PART_EVENTS)
-                events, state = owned.archive(map(call_for, numbers)), "mode = 'RowExclusiveLock'"
+                calls = (call_for(number, part) for number in range(part * size, (part + 1) * size))
+                events, state = owned.archive(calls), "mode = 'RowExclusiveLock'"
                 if step == "report begins":
                     report.execute(f"begin; {READ_ALL}")
                 elif step.startswith("drop trigger slow"):
@@ -265,13 +267,14 @@ def test_the_owner_works_undisturbed_while_50000_events_load(owned):
     dashboard.result()
     assert max(waits.result().values()) * TICK_SECONDS <= 2, waits.result().most_common(1)
 
-    tracked = {f"m-{number}" for number in range(50_000) if number % 10} | {"m1", "m2"}
+    tracked = {f"m-{number}" for number in range(count) if number % 10} | {"m1", "m2"}
     loaded, rejected = set(owned.column("select id from paid")), set(owned.rejects())
     assert set(owned.column("select id from tracks")) == loaded | rejected == tracked
     assert rejected and not loaded & rejected and all(one.endswith("77") for one in rejected)
-    assert owned.sql("select count(*) from identifies") == [(5001,)]
+    assert owned.sql("select count(*) from identifies") == [(count // 10 + 1,)]
     # The columns that the report has kept out are filled, and no digit of a total is lost.
-    assert owned.sql("select count(p0), count(p1), count(context_c2) from paid") == [(4500,) * 3]
+    filled = owned.sql("select count(p0), count(p1), count(context_c2) from paid")
+    assert filled == [(size - size // 10,) * 3]
     assert not owned.sql(
         "select id from paid where step > 5 and "
         "(_unmapped::jsonb #> '{properties, total}')::numeric % 1 is distinct from 0.25"

@@ -68,8 +68,11 @@ def check_users(warehouse, sent):
     assert sorted(warehouse.ids("users")) == sorted(latest)
 
 
-def test_sums_counts_and_latest_traits_are_those_of_the_events(warehouse):
-    @settings(max_examples=settings().max_examples // 10, suppress_health_check=list(HealthCheck))
+@pytest.mark.parametrize("share", [25, pytest.param(10, marks=pytest.mark.long)])
+def test_sums_counts_and_latest_traits_are_those_of_the_events(warehouse, share):
+    @settings(
+        max_examples=settings().max_examples // share, suppress_health_check=list(HealthCheck)
+    )
     @given(st.lists(st.lists(orders() | IDENTIFIES, min_size=6), min_size=2, max_size=3))
     def load(syncs):
         empty, calls = Warehouse(warehouse.kind, warehouse.server, warehouse.directory), []
