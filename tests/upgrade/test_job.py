@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import pytest
 from spillway.broker.core.features import LEVEL_MAX
 from spillway.client import Client, Destination, HttpTarget, Route, RouteTarget
 
@@ -28,12 +29,11 @@ SOURCE = "events"
 DISPATCHED = ("old-1", "old-2", "new-1", "new-2")  # by the dispatcher of that version
 CONSUMED = "consumed"
 TARGETS = (*DISPATCHED, CONSUMED)
-BATCH = 20
-USERS = 16  # fewer than a batch has events, so order counts within a request, too
+USERS = 4  # fewer than a batch has events, so order counts within a request, too
 # Senders are this many batches ahead of the slowest target. That keeps copies under way whenever a
 # node ends, and bounds the backlog on slow machines.
 BATCHES_AHEAD = 3
-EVENTS = 2 * BATCHES_AHEAD * BATCH  # of each tenant must arrive in each state of the cluster
+BATCHES = 2 * BATCHES_AHEAD  # of each tenant must arrive in each state of the cluster
 
 Send = Callable[[str, list[dict[str, Any]]], Awaitable[None]]
 
@@ -41,7 +41,8 @@ Send = Callable[[str, list[dict[str, Any]]], Awaitable[None]]
 class Job:
     """Numbers each tenant's events, and keeps what the targets get."""
 
-    def __init__(self) -> None:
+    def __init__(self, batch: int, pause: float) -> None:
+        self._batch, self._pause = batch, pause
         self.sending = True
         self.sent: dict[str, int] = {}
         # By target and tenant.
@@ -49,19 +50,20 @@ class Job:
         self._numbers: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
 
     async def load(self, tenant: str, send: Send) -> None:
-        """Sends a tenant's events as fast as they arrive."""
+        """Sends a tenant's events as fast as they arrive, with a pause between batches."""
+        batch = self._batch
         self.sent[tenant] = 0
         while self.sending:
-            if (first := self.sent[tenant]) < self._arrived(tenant) + BATCHES_AHEAD * BATCH:
-                self.sent[tenant] += BATCH
+            if (first := self.sent[tenant]) < self._arrived(tenant) + BATCHES_AHEAD * batch:
+                self.sent[tenant] += batch
                 await send(
                     tenant,
                     [
                         {"type": "track", "userId": str(n % USERS), "messageId": str(n)}
-                        for n in range(first, first + BATCH)
+                        for n in range(first, first + batch)
                     ],
                 )
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(self._pause)
 
     def take(
         self, target: str, tenant: str, key: str, body: str, shard: int, sequence: int
@@ -78,10 +80,10 @@ class Job:
         )
         self.take(target, tenant, key, body, int(shard), int(sequence))
 
-    async def flows(self, more: int = EVENTS) -> None:
-        """Waits until every target has all that is sent so far, and `more` events of each
+    async def flows(self, more: int = BATCHES) -> None:
+        """Waits until every target has all that is sent so far, and `more` batches of each
         tenant."""
-        wanted = {tenant: sent + more for tenant, sent in self.sent.items()}
+        wanted = {tenant: sent + more * self._batch for tenant, sent in self.sent.items()}
 
         async def arrived() -> bool:
             return all(self._arrived(tenant) >= count for tenant, count in wanted.items())
@@ -158,11 +160,21 @@ async def released_client(previous: Release, addresses: list[str], job: Job) -> 
         await process.wait()
 
 
-async def test_deliveries_go_on_through_an_upgrade(previous: Release, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("shards", "batch", "pause"),
+    [
+        pytest.param(3, 6, 0.2, id="light"),
+        pytest.param(6, 20, 0.05, id="heavy", marks=pytest.mark.long),
+    ],
+)
+async def test_deliveries_go_on_through_an_upgrade(
+    previous: Release, shards: int, batch: int, pause: float, tmp_path: Path
+) -> None:
     """Web servers and dispatchers of both versions, and the release's client, work all the time:
     while the nodes are upgraded one by one, while the feature level rises, and when a node crashes
     before and after that. No copy is lost, stored twice or reordered."""
-    job, receiver, processes = Job(), Receiver(), ClusterProcesses(tmp_path, 3)
+    job, receiver = Job(batch, pause), Receiver()
+    processes = ClusterProcesses(tmp_path, 3, ["--shards", str(shards)])
     receiver.answer = job.take_request
     for node in processes.nodes.values():
         previous.run(node)
