@@ -54,7 +54,7 @@ class Stage:
             if condition():
                 return
             assert began < deadline, f"still waiting: {what()}"
-            time.sleep(0.2 + min(2 * (time.monotonic() - began), 2))
+            time.sleep(0.6 + min(2 * (time.monotonic() - began), 2))
 
     def patch(self, destination, tenant, *update_mask, delete_waiting=False, **settings):
         tenants = [{"name": tenant, **settings}]
