@@ -24,7 +24,7 @@ def free_ports(count: int, processes: int = 1) -> list[int]:
     For a node of several `processes`, the same is true of the ports that follow from each one.
     """
     free: list[int] = []
-    starts = random.sample(PORTS[::BLOCK], len(PORTS) // BLOCK)
+    starts = random.sample(PORTS[::BLOCK], len(PORTS[::BLOCK]))
     starts.sort(key=lambda start: start // BLOCK not in _blocks)
     for port in (start + i for start in starts for i in random.sample(range(BLOCK), BLOCK)):
         if len(free) == count:
