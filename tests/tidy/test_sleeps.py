@@ -27,6 +27,7 @@ MAY_SLEEP = {
         "integration/stops.py",
         "go/test_behaviours.py:in_python",
         "web/test_leaders.py:cluster",
+        "integration/broker/test_backup.py:noise",
         "integration/broker/test_cluster.py:test_all_nodes_killed_under_load",
         "unit/broker/node_world.py:World",
         "unit/client/consumer/test_consumer.py:test_produce_and_consume_through",
