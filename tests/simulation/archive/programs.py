@@ -18,6 +18,7 @@ from unittest.mock import patch
 
 from spillway.archive import archiver, bookmark, merging, objects, scrub, scrub_lease, scrubber
 from spillway.archive.archiver import Archiver
+from spillway.archive.errors import ArchiveError
 from spillway.archive.objects import Archive
 from spillway.archive.replay import Replay
 from spillway.broker.services.admin import archives
@@ -209,6 +210,11 @@ class Scrubbing(Program):
                 await asyncio.sleep(0.5)
             await scrubber.scrub_once(client.admin, Archive(world.store), report, None)
         except PASSING:
+            return
+        except ArchiveError as error:
+            # The faults may outlast its lease, and it must then stop. A later scrub does its work.
+            if last or "taken over" not in str(error):
+                raise
             return
         if report.damaged:
             raise Violation("archived", f"a scrub finds damage: {report.damaged}")
