@@ -206,13 +206,20 @@ def test_tenants_as_csv() -> None:
     ]
     for text, says in (
         ("name,url\n,https://a.example", "line 2: name: missing"),
-        ("Our customers,2030\nname,url\na,b", "line 2: name: missing.* 'Our customers', '2030'"),
+        ("Our customers,2030\nname,url\na,b", "line 2: name: missing.* first row"),
         ("name,weight\na,much", "line 2: weight: 'much'"),
         ("name,colour\na,red", "line 2: colour: unknown"),
         ("name,url,http\na,b,c", "another column"),
     ):
         with pytest.raises(InvalidArgument, match=says):
             tenants(text)
+
+
+def test_a_file_without_a_header_shows_no_secret() -> None:
+    """Its first row is taken for the header, so an error must not quote that."""
+    with pytest.raises(InvalidArgument, match="name: missing") as raised:
+        tenants("acme,whsec_first\nbeta,whsec_second\n")
+    assert "whsec" not in str(raised.value)
 
 
 def test_names_of_events_keep_their_spaces() -> None:

@@ -172,8 +172,8 @@ def _csv_tables(text: Utf8Reader, delimiter: str) -> Iterator[tuple[str, Any]]:
             if "name" not in table:
                 raise InvalidArgument(
                     f"line {line}: name",
-                    "missing; every row needs a value in the column `name`. The first row is the "
-                    f"header, and has {', '.join(map(repr, row))}",
+                    "missing; the first row must be the header, with a column `name`, and every "
+                    "other row needs a value in it",
                 )
             if "target" not in table and any(_key_of(column) == "target" for column in row):
                 raise InvalidArgument(
