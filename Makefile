@@ -1,6 +1,7 @@
 # Commands that developers and operators run by hand. `make help` lists them. CI runs `make lint docs test test-stages`; see .ci/run.
 SHELL := /bin/bash
 PY := .venv/bin/python
+INSTALL := scripts/uv.sh pip install --quiet
 ARGS ?=
 # If this were set, each process of a test would compile all modules again, which takes a node more than a second.
 unexport PYTHONDONTWRITEBYTECODE
@@ -80,8 +81,8 @@ docs: build/docs-tools/made  ## build the documentation site in build/site; a br
 	@build/docs-tools/bin/python scripts/docs_site/build_site.py
 
 build/docs-tools/made: requirements/docs.txt
-	@$${PYTHON:-python3} -m venv --clear $(@D)
-	@$(@D)/bin/pip --disable-pip-version-check install --quiet --no-compile --no-deps --require-hashes --only-binary :all: -r $< && touch $@
+	@scripts/uv.sh venv --quiet --no-project --clear $(@D)
+	@$(INSTALL) --python $(@D) --no-deps --require-hashes --only-binary :all: -r $< && touch $@
 
 native: venv  ## compile the modules that every message passes through; `make run` does that in the background (ONLY=broker, dispatcher or web)
 	@$(PY) scripts/native.py $(ONLY)
@@ -106,7 +107,7 @@ clean:  ## remove the environment and caches, but no data of nodes
 	rm -rf .venv build dist */spillway/*/_native .mypy_cache .ruff_cache .pytest_cache .hypothesis
 
 ##@ Run more tests
-.PHONY: test-all test-stages test-native test-go test-image-python test-newest test-lowest mutants fuzz
+.PHONY: test-all test-stages test-native test-go test-newest test-lowest mutants fuzz
 
 test-all: dev  ## run all other tests that need no Go
 	@$(PYTEST) --tier=other $(ARGS)
@@ -120,9 +121,6 @@ test-native: dev native  ## run the unit tests, models and simulations of compil
 
 test-go: dev  ## check and test the Go module and the Terraform provider (needs Go, gcc, and `make tofu`)
 	@$(PYTEST) --stage=go $(ARGS)
-
-test-image-python: image-python  ## run tests in that copy (STAGES=dispatcher, as CI does, or STAGES=quick)
-	@$(MAKE) --no-print-directory -C build/image-python/checkout test-stages STAGES="$(or $(STAGES),dispatcher)"
 
 test-newest:  ## run all tests with the newest releases of all dependencies, in a separate environment
 	@scripts/bootstrap.sh newest
@@ -185,7 +183,7 @@ warehouse: dev seaweedfs  ## load 200,000 events into real warehouses, through k
 
 SPARK ?= 3.5
 spark: dev  ## read every kind of Parquet table with Apache Spark (needs Java 17; SPARK=4.0 chooses the version)
-	@test -d build/spark-$(SPARK)/pyspark || $(PY) -m pip install --quiet --target build/spark-$(SPARK) 'pyspark==$(SPARK).*'
+	@test -d build/spark-$(SPARK)/pyspark || $(INSTALL) --target build/spark-$(SPARK) 'pyspark==$(SPARK).*'
 	@PYTHONPATH=$(CURDIR)/build/spark-$(SPARK) $(PY) -m tests.warehouse.spark
 
 ##@ Measure
@@ -193,7 +191,7 @@ spark: dev  ## read every kind of Parquet table with Apache Spark (needs Java 17
 
 bench: venv  ## run all benchmarks (ARGS="failover --quick" to choose, ARGS=peers to compare with other systems)
 ifneq ($(filter peers,$(ARGS)),)
-	@$(PY) -m pip --disable-pip-version-check install --quiet --no-deps --require-hashes --only-binary :all: -r requirements/peers.txt
+	@$(INSTALL) --python .venv --no-deps --require-hashes --only-binary :all: -r requirements/peers.txt
 endif
 	@$(PY) scripts/native.py --if-possible
 	@$(PY) -m bench $(ARGS)
@@ -229,7 +227,7 @@ rename:  ## set the names of the repository, image, Go module and provider (ARGS
 	@python3 scripts/release/names.py $(ARGS)
 
 ##@ Install what some tests need
-.PHONY: node kube tofu seaweedfs chdb image-python
+.PHONY: node kube tofu seaweedfs chdb
 
 node:  ## install Node.js 22 in build/node, for the bridge (needs micromamba)
 	@test -x build/node/bin/node || micromamba create --quiet --yes --prefix $(CURDIR)/build/node --channel conda-forge nodejs=22
@@ -246,7 +244,4 @@ seaweedfs:  ## install an S3 server with an Iceberg catalog in build/seaweedfs, 
 	  seaweedfs=4.18
 
 chdb: dev  ## install the engine of a current ClickHouse in build/chdb, for the tests of its recipe
-	@test -d build/chdb/chdb || $(PY) -m pip install --quiet --no-deps --target build/chdb chdb-core==26.11.1
-
-image-python:  ## copy the checkout to build/image-python, with the image's Python and OpenSSL (needs micromamba)
-	@scripts/image_python.sh
+	@test -d build/chdb/chdb || $(INSTALL) --no-deps --target build/chdb chdb-core==26.12.0

@@ -7,13 +7,8 @@ cd "$(dirname "$0")/.."
 mapfile -t pythons < <(sed -nE 's/.*"Programming Language :: Python :: (3\.[0-9]+)".*/\1/p' pyproject.toml)
 processors=(x86_64 aarch64)
 
-tools=$(mktemp -d)
-trap 'rm -rf "$tools"' EXIT
-"${PYTHON:-python3}" -m venv "$tools"
-"$tools/bin/python" -m pip --disable-pip-version-check install --quiet uv
-
 compile() {
-  "$tools/bin/uv" pip compile --quiet --upgrade --universal --python-version "${pythons[0]}" --fork-strategy fewest --generate-hashes \
+  scripts/uv.sh pip compile --quiet --upgrade --universal --python-version "${pythons[0]}" --fork-strategy fewest --generate-hashes \
     --no-emit-index-url --custom-compile-command "make lock" "$@"
 }
 compile pyproject.toml --extra dev --output-file requirements/dev.txt
@@ -23,12 +18,13 @@ compile pyproject.toml --extra iceberg --constraint requirements/dev.txt --outpu
 compile pyproject.toml --extra peers --constraint requirements/dev.txt --output-file requirements/peers.txt
 printf 'hatchling\npip\nsetuptools\nwheel\n' | compile - --constraint requirements/dev.txt --output-file requirements/build.txt
 printf 'mypy\ntypes-grpcio\ntypes-protobuf\n' | compile - --constraint requirements/dev.txt --output-file requirements/native.txt
+printf 'uv\n' | compile - --output-file requirements/uv.txt
 printf 'griffelib\ngrpcio-tools\nzensical\n' | compile - --constraint requirements/dev.txt --output-file requirements/docs.txt
 
-for lock in build run iceberg dev peers native docs; do
+for lock in build run iceberg dev peers native uv docs; do
   for python in "${pythons[@]}"; do
     for processor in "${processors[@]}"; do
-      "$tools/bin/uv" pip install --quiet --dry-run --target "$tools/none" --no-deps --require-hashes --only-binary :all: \
+      scripts/uv.sh pip install --quiet --dry-run --target build/none --no-deps --require-hashes --only-binary :all: \
         --no-binary pysyncobj --python-version "$python" --python-platform "$processor-manylinux_2_28" -r "requirements/$lock.txt" || {
         echo "requirements/$lock.txt cannot be installed with Python $python on $processor: limit the version of that package in pyproject.toml" >&2; exit 1; }
     done

@@ -38,7 +38,7 @@ HOMES = {
     "tests/go": "go",
     "tests/helm": "kubernetes",
     "tests/pods": "kubernetes",
-    "tests/image": "dispatcher",  # CI runs this stage with the image's Python and OpenSSL
+    "tests/image": "dispatcher",
     "tests/unit/dispatcher": "dispatcher",
     "tests/simulation/dispatcher": "dispatcher",
     "tests/unit/broker": "simulations",

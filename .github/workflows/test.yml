@@ -34,7 +34,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 75
     container:
-      image: golang:1.26-bookworm  # .ci/run installs packages of Debian 12
+      image: golang:1.27-bookworm  # .ci/run installs packages of Debian 12
       options: --privileged --init  # the tests of pods make namespaces and mounts
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd  # v6.0.2
@@ -44,12 +44,12 @@ jobs:
       - uses: mamba-org/setup-micromamba@f457c30a868e4760d3a6fcea5f25dc655b8edf39  # v3
       - run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
-          apt-get update -q && apt-get install -q -y --no-install-recommends python3-venv python3-dev iproute2
-      # The dispatcher's stage compiles for the image's Python, in a copy of the checkout.
+          apt-get update -q && apt-get install -q -y --no-install-recommends python3-venv iproute2
       - id: libraries
-        if: matrix.compiled && matrix.stage != 'dispatcher'
+        if: matrix.compiled
         run: |
-          stamp=$(python3 scripts/native.py --stamp)
+          make venv
+          stamp=$(.venv/bin/python scripts/native.py --stamp)
           echo "stamp=$stamp" >>"$GITHUB_OUTPUT"
       # An older entry is useful, too: only the libraries whose own stamp differs are compiled again.
       - if: steps.libraries.outputs.stamp

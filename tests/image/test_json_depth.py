@@ -1,4 +1,4 @@
-"""Python 3.14 parses far deeper JSON than 3.11. No such value may reach code that recurses."""
+"""Python parses very deep JSON. No such value may reach code that recurses."""
 
 import pytest
 from spillway.contract import exact_json

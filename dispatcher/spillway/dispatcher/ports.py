@@ -374,7 +374,7 @@ class Outcome:
     status: int = field(default=0, compare=False)
 
 
-# For the path of every request: in Python 3.11, looking up a member of an Enum is slow.
+# These save the path of every request a look-up or a new object.
 ACK = Action.ACK
 OPENS_BREAKER = (Action.THROTTLED, Action.STOP_TENANT, Action.DOWN)
 DELIVERED = Outcome(Action.ACK)

@@ -12,8 +12,7 @@ from __future__ import annotations
 import hmac
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
-from importlib import import_module
-from importlib.util import find_spec
+from hashlib import sha256
 from typing import Any, Final
 from urllib.parse import unquote, unquote_plus
 
@@ -35,9 +34,6 @@ _STEP_CHARACTERS: Final = 64
 _VALUE_STEPS: Final = 50  # for hashing a value
 _SHORT_STEPS: Final = 75_000
 _SECRETS_CACHED: Final = 8192  # each takes about 1 KiB
-# For a short text, OpenSSL spends most of its time on allocating. Python 3.11's own code does not.
-# Later versions lack that module, and get the same hashes from hashlib.
-_sha256: Final = import_module("_sha256" if find_spec("_sha256") else "hashlib").sha256
 _BLOCK_BYTES: Final = 64
 _INNER_PAD: Final = bytes([byte ^ 0x36 for byte in range(256)])
 _OUTER_PAD: Final = bytes([byte ^ 0x5C for byte in range(256)])
@@ -67,7 +63,7 @@ def _hmac(keyed: tuple[Any, Any], text: str) -> str:
 def _keyed_hashes(secret: bytes) -> tuple[Any, Any]:
     """Returns HMAC's inner and outer hash, which have already consumed the padded secret."""
     block = secret.ljust(_BLOCK_BYTES, b"\0")
-    return _sha256(block.translate(_INNER_PAD)), _sha256(block.translate(_OUTER_PAD))
+    return sha256(block.translate(_INNER_PAD)), sha256(block.translate(_OUTER_PAD))
 
 
 class Hasher:

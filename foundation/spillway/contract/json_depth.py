@@ -1,8 +1,8 @@
-"""Bounds how deeply JSON is nested, whatever the version of Python. Pure.
+"""Bounds how deeply JSON is nested. Pure.
 
-With Python 3.11, parsers give up at about 1,000 levels. With 3.14 they go on until the stack is
-nearly used up, at tens of thousands. Libraries in C++ and Rust, and compiled modules, then recurse
-into such a value without any check, and one event could crash the process.
+Python's parsers go on until the stack is nearly used up, at tens of thousands of levels. Libraries
+in C++ and Rust, and compiled modules, then recurse into such a value without any check, and one
+event could crash the process.
 """
 
 from __future__ import annotations

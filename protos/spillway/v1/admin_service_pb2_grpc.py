@@ -23,7 +23,7 @@ from spillway.v1 import violations_pb2 as spillway_dot_v1_dot_violations__pb2
 from spillway.v1 import warehouse_tables_pb2 as spillway_dot_v1_dot_warehouse__tables__pb2
 from spillway.v1 import warnings_pb2 as spillway_dot_v1_dot_warnings__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

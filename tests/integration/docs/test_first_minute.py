@@ -87,8 +87,8 @@ def test_make_run_needs_nothing_but_a_checkout(tmp_path):
     checkout(tmp_path)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
     environment |= {
-        "PATH": "/usr/local/bin:/usr/bin:/bin",
-        "PYTHON": sys._base_executable,
+        # Debian's own python3 comes first. uv then finds this run's Python, and downloads none.
+        "PATH": f"/usr/bin:/bin:{sys.base_prefix}/bin",
         "SPILLWAY_NATIVE": "0",  # otherwise it would compile in the background
         "SPILLWAY_WEB_LISTEN": server.address,
     }

@@ -45,9 +45,7 @@ def pack(known: Known, name: str, directory: Path, members: list[str], notes: No
 def unpack(known: Known, name: str, directory: Path) -> Notes:
     """Writes a recording's files to a directory, and returns its notes."""
     with tarfile.open(DATA / known.version / f"{name}.tar.xz") as packed:
-        # Python 3.11.0 to 3.11.3 have no filters.
-        packed.extraction_filter = getattr(tarfile, "fully_trusted_filter", None)
-        packed.extractall(directory)
+        packed.extractall(directory, filter="fully_trusted")
     return json.loads((directory / NOTES).read_text())
 
 

@@ -159,7 +159,6 @@ class Nodes:
         longer serves, and True if it still does, but another one should be sought."""
         while not node.suspect:
             with suppress(TimeoutError):
-                # The wait_for of Python 3.11 can swallow a cancellation, so it is not used.
                 async with asyncio.timeout(PROBE_SECONDS):
                     await node.channel.wait_for_state_change(grpc.ChannelConnectivity.READY)
                 return False

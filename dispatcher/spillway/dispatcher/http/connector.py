@@ -30,7 +30,6 @@ from spillway.dispatcher.http1.pool_state import Pool
 from spillway.dispatcher.http1.proxy import Proxy
 from spillway.dispatcher.http1.read_shares import Share
 from spillway.dispatcher.http1.resolver import Address
-from spillway.dispatcher.http1.resumption import CAN_RESUME
 from spillway.dispatcher.http1.timeouts import Deadline
 from spillway.dispatcher.http1.tls import Tls
 from spillway.dispatcher.http1.url import Origin
@@ -77,7 +76,7 @@ class Connector:
             self._checks.append(address_check)
         self._context = None if http.tls is None else tls_context_with(http.tls)
         # A resumed handshake shows no client certificate, and some servers then reject the request.
-        self._resumes = CAN_RESUME and (http.tls is None or not http.tls.certificate)
+        self._resumes = http.tls is None or not http.tls.certificate
 
     def proxy_to(self, origin: Origin) -> Proxy | None:
         """Returns the proxy for an origin, if it has one. A relay is on the operator's network,

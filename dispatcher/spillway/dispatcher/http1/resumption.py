@@ -7,13 +7,8 @@ that it came from, and only with the context that has checked that host's certif
 from __future__ import annotations
 
 import ssl
-import sys
 from collections.abc import Callable
 
-from spillway.dispatcher.http1.openssl_sessions import OpenSslSession, is_available
-
-_PYTHON_LEAKS_SESSIONS = sys.version_info < (3, 12, 7)
-CAN_RESUME = not _PYTHON_LEAKS_SESSIONS or is_available()
 # A resumed handshake shows no certificate, so this bounds how long an expired one goes unnoticed.
 SESSION_SECONDS_MAX = 600.0
 # A session holds the server's certificate and ticket, whose sizes the server chooses. A usual
@@ -29,7 +24,7 @@ class Resumption:
     def __init__(self, context: ssl.SSLContext, clock: Callable[[], float]) -> None:
         self.context = context
         self._clock = clock
-        self._session: ssl.SSLSession | OpenSslSession | None = None
+        self._session: ssl.SSLSession | None = None
         self._until = 0.0
 
     def offer(self, connection: ssl.SSLObject) -> bool:
@@ -38,10 +33,7 @@ class Resumption:
         session = self._session
         if session is None or self._clock() >= self._until:
             return False
-        if isinstance(session, OpenSslSession):
-            session.offer(connection)
-        else:
-            connection.session = session
+        connection.session = session
         return True
 
     def keep(self, connection: ssl.SSLObject) -> bool:
@@ -54,7 +46,7 @@ class Resumption:
         is_suspended = self._session is None and now < self._until
         if connection.session_reused or is_suspended:
             return True
-        session = OpenSslSession.of(connection) if _PYTHON_LEAKS_SESSIONS else connection.session
+        session = connection.session
         if session is None or (connection.version() == "TLSv1.3" and not session.has_ticket):
             return False
         lifetime = session.ticket_lifetime_hint or SESSION_SECONDS_MAX

@@ -10,7 +10,6 @@ import re
 
 # How labels end, as in "TRUSTED CERTIFICATE" and "EC PRIVATE KEY".
 CERTIFICATE, KEY = "CERTIFICATE", "PRIVATE KEY"
-# No possessive groups: Python matches them wrongly before 3.11.5.
 _BLOCK = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-(?!----)[^-]*)*)-----END \1-----")
 _SPACE = re.compile(r"\s+|\\[nr]")  # environment variables often have line ends as escapes
 _LINE_CHARACTERS = 64

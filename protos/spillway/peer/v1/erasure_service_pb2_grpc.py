@@ -5,7 +5,7 @@ import warnings
 
 from spillway.peer.v1 import erasure_service_pb2 as spillway_dot_peer_dot_v1_dot_erasure__service__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import ssl
-import sys
 import threading
 from contextlib import asynccontextmanager, closing
 from dataclasses import replace
@@ -172,17 +171,6 @@ async def test_a_request_is_repeated_if_the_receiver_has_just_closed_the_connect
         await scene.post()
         await scene.post()
         assert scene.receiver.requests == [(0, 0), (0, 1), (1, 0)]
-
-
-async def test_no_session_is_read_where_python_would_leak_it(monkeypatch):
-    async def answer(connection, request, writer):
-        writer.write(CLOSING)
-
-    reads = []
-    monkeypatch.setattr(ssl.SSLObject, "session", property(reads.append))
-    async with https(answer) as scene:
-        await scene.post()
-    assert bool(reads) == (sys.version_info >= (3, 12, 7))
 
 
 @pytest.mark.parametrize("client_certificate", [False, True])

@@ -20,9 +20,6 @@ from tests.checkout import ROOT
 from tests.unit.dispatcher.http1.test_cheap_connections import CERTIFICATE, CLOSING, TRUST, https
 from tests.unit.dispatcher.sending import MESSAGE, local
 
-# The stage `dispatcher` has the image's Python. This runs them where `openssl_sessions` is used.
-pytestmark = pytest.mark.interpreted
-
 
 class Server:
     """Makes handshakes in memory, with a client that remembers its session."""
@@ -104,7 +101,6 @@ def test_resuming_does_not_postpone_the_next_check_of_the_certificate():
 
 
 def test_sessions_leak_no_memory():
-    """With Python's own `SSLObject.session`, 3.11 grows by megabytes here."""
     program = f"""
 from {Server.__module__} import SESSION_SECONDS_MAX, Server, Tls
 server = Server()
