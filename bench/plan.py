@@ -5,11 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from bench.roles.plain_job import Shape
 
-T = TypeVar("T")
 SECONDS, QUICK_SECONDS = 6.0, 3.0
 
 
@@ -29,7 +28,7 @@ class Plan(NamedTuple):
     given: Collection[str] = ()  # the names of the options that the command line has set
     limits: Any = None  # the machine's raw limits, if the workload needs them
 
-    def size(self, full: T, quick: T) -> T:
+    def size[T](self, full: T, quick: T) -> T:
         """Returns `quick` in a quick run, and `full` otherwise."""
         return quick if self.quick else full
 

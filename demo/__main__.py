@@ -89,7 +89,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     )
     try:
         return 0 if asyncio.run(_interruptible(plan)) else FAILED
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         return INTERRUPTED
     except Exception as error:
         for problem in _problems(error):

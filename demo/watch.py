@@ -132,7 +132,7 @@ class Watch:
         try:
             async with asyncio.timeout(STATS_SECONDS_MAX):
                 self._stats[name] = await self._client.admin.destination_stats(name)
-        except (SpillwayError, TimeoutError):
+        except SpillwayError, TimeoutError:
             self._stats[name] = None
 
     def _view(self, nodes: Sequence[NodeView]) -> View:

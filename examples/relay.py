@@ -23,7 +23,7 @@ async def relay(request: web.Request) -> web.Response:
     try:
         event = await request.json()
         user, name = str(event["userId"] or ""), event["event"]
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         user = ""
     if not user:
         return web.Response(status=204)  # the API has no use for it

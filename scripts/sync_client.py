@@ -282,8 +282,12 @@ def parameters(function: Function) -> list[str]:
         )
 
     defaults = [None] * (len(declared.args) - 1 - len(declared.defaults)) + declared.defaults
-    keywords = list(map(one, declared.kwonlyargs, declared.kw_defaults))
-    return ["self", *map(one, declared.args[1:], defaults), *(["*", *keywords] if keywords else [])]
+    keywords = list(map(one, declared.kwonlyargs, declared.kw_defaults, strict=False))
+    return [
+        "self",
+        *map(one, declared.args[1:], defaults, strict=False),
+        *(["*", *keywords] if keywords else []),
+    ]
 
 
 def arguments(function: Function) -> list[str]:

@@ -11,13 +11,12 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from bench.harness.checkout import ROOT, TODAY, Checkout
 from bench.harness.counters import Counters
 
 END_SECONDS = 10.0
-C = TypeVar("C", bound="Child")
 
 
 class Child:
@@ -209,7 +208,7 @@ class Children:
         """Registers a child to be killed at the end. It may be started later, or more than once."""
         self._all.append(child)
 
-    def start(self, child: C) -> C:
+    def start[C: Child](self, child: C) -> C:
         """Starts a child and returns it. Kills it at the end."""
         self.add(child)
         child.start()

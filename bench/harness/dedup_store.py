@@ -71,7 +71,7 @@ def fill(path: Path, ids: int, known: dict[int, list[bytes]], expired: int, now_
                 files.append(str(path.with_name(f"{len(files)}.sst")))
                 writer = SstFileWriter(options)
                 writer.open(files[-1])
-                deque(map(writer.__setitem__, keys, values), maxlen=0)
+                deque(map(writer.__setitem__, keys, values, strict=False), maxlen=0)
                 writer.finish()
             db.ingest_external_file(files, moving)
 

@@ -5,15 +5,12 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Generic, TypeVar
 
 TAKE_MAX = 1024  # as many messages as Spillway leases from one queue in the workload throughput
 LEASE_SECONDS = 120  # longer than a run, so that nothing is delivered twice
 
-Receipt = TypeVar("Receipt")
 
-
-class PeerClient(ABC, Generic[Receipt]):
+class PeerClient[Receipt](ABC):
     """Either produces or consumes. A receipt is what the peer needs for the acknowledgement of a
     message."""
 
@@ -43,7 +40,7 @@ class PeerClient(ABC, Generic[Receipt]):
         may overlap with `take`."""
 
 
-async def take_arrived(arrived: asyncio.Queue[Receipt]) -> list[Receipt]:
+async def take_arrived[Receipt](arrived: asyncio.Queue[Receipt]) -> list[Receipt]:
     """Does the work of `take` for a peer that pushes its messages."""
     first = await arrived.get()
     return [first, *(arrived.get_nowait() for _ in range(min(arrived.qsize(), TAKE_MAX - 1)))]

@@ -106,7 +106,7 @@ async def _create_stream(connection: Connection, replicas: int) -> None:
         try:
             await connection.jetstream(timeout=1).add_stream(config)
             return
-        except (TimeoutError, APIError):
+        except TimeoutError, APIError:
             if not left:
                 raise
             await asyncio.sleep(0.5)

@@ -219,7 +219,7 @@ class Company:
             answer = await reader.readexactly(
                 int(head.partition(b"Content-Length: ")[2].partition(b"\r")[0])
             )
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             writer.close()
             return 0, b"", b""
         except asyncio.CancelledError:

@@ -85,7 +85,7 @@ class Seaweed(Child):
                 client.create_bucket(Bucket=BUCKET)
                 client.close()
                 return
-            except (BotoCoreError, ClientError):
+            except BotoCoreError, ClientError:
                 assert self.running and time.monotonic() < deadline, self.tail()
                 time.sleep(0.3)
 

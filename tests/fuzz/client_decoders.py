@@ -471,7 +471,7 @@ def _options(data: bytes) -> None:
     ):
         try:
             parse(text)  # type: ignore[operator]
-        except (typer.BadParameter, ValueError):
+        except typer.BadParameter, ValueError:
             if data[-1:] == b" ":  # each parser may refuse what another one accepts
                 raise
 

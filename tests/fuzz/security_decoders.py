@@ -138,7 +138,7 @@ def _claims(data: bytes) -> None:
     """Reads a claim as JSON."""
     try:
         claim = json.loads(data)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return
     scopes = scopes_of(claim)
     grants = Permissions(scopes)

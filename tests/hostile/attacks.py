@@ -79,7 +79,7 @@ class Target:
             await call.done_writing()
             while await call.read() is not grpc.aio.EOF:
                 pass
-        except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError:
             pass  # the call ended before all was written; its status says how
         finally:
             code, details = await call.code(), await call.details()
@@ -249,7 +249,7 @@ async def many_streams(target: Target, rounds: int) -> int:
                     await call.write(
                         _subscribe() if i % 3 == 0 else _produce(1, 1) if i % 3 == 1 else b""
                     )
-                except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                except grpc.aio.AioRpcError, asyncio.InvalidStateError:
                     pass
         await asyncio.sleep(0.5)
         for call in calls:
@@ -277,7 +277,7 @@ async def slow_readers(target: Target, rounds: int) -> int:
             async with asyncio.timeout(1.0):
                 for _ in range(3000):
                     await writer.write(_produce(1, 100, "unread"))
-        except (TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError:
             pass
         await asyncio.sleep(0.5)
         for call in (*calls, writer):

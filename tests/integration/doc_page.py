@@ -240,7 +240,7 @@ def _end(pid: int, sig: signal.Signals) -> None:
                 signals.kill(pid)
                 return
             time.sleep(0.02)
-    except (ProcessLookupError, FileNotFoundError):
+    except ProcessLookupError, FileNotFoundError:
         # FileNotFoundError: the process ended while it was looked at.
         pass
 

@@ -274,7 +274,7 @@ class Container:
                 .read_text()
                 .split()[0]
             )
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return 0
 
     @property

@@ -38,7 +38,7 @@ def get(address: str, path: str, seconds: float) -> str:
     try:
         connection.request("GET", path)
         return "SERVING" if 200 <= connection.getresponse().status < 400 else "NOT_SERVING"
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return "UNAVAILABLE"
     finally:
         connection.close()

@@ -422,7 +422,7 @@ def test_a_shard_out_of_order_is_seen(mutant: type[Shard]) -> None:
             try:
                 if violations(Cluster(seed, mutant).run(150).history, drained=True):
                     return
-            except (AssertionError, LookupError, CorruptEntry):
+            except AssertionError, LookupError, CorruptEntry:
                 return
     pytest.fail(f"{mutant.__name__} was in order")
 

@@ -34,7 +34,7 @@ def doubles(source: str) -> bool:
 
     def is_double(target: ast.expr, value: ast.expr) -> bool:
         if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
-            return any(map(is_double, target.elts, value.elts))
+            return any(map(is_double, target.elts, value.elts, strict=False))
         return any(
             {ast.unparse(one.left), ast.unparse(one.right)}
             in [{ast.unparse(target), two} for two in twos]

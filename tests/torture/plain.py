@@ -87,7 +87,7 @@ class Stream:
                 response = await self._call.read()
             if response is not grpc.aio.EOF:
                 return response
-        except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError:
             pass
         self.close()
         await asyncio.sleep(PAUSE_SECONDS)
@@ -316,7 +316,7 @@ class PlainConsumer:
                     task = asyncio.create_task(self._handle(run, credit))
                     self._tasks.add(task)
                     task.add_done_callback(self._handled)
-        except (grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError):
+        except grpc.aio.AioRpcError, TimeoutError, asyncio.InvalidStateError:
             pass
         finally:
             call.cancel()

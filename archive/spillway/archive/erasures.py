@@ -164,7 +164,7 @@ async def copy(admin: Admin, archive: Archive) -> None:
     """
     try:
         newest = list((await read_stored(archive, among=slice(-1, None))).values())
-    except (Cold, Damaged):  # Without a cursor, all erasures are copied again, harmlessly.
+    except Cold, Damaged:  # Without a cursor, all erasures are copied again, harmlessly.
         newest = []
     entries, cursor = await list_in_cluster(admin, newest[0].cursor if newest else "")
     if finished := [entry for entry in entries if entry.until_ms != RUNNING]:

@@ -111,7 +111,7 @@ def _fits_as_json(content: bytes) -> bool:
         return False
     try:
         _decode(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return not is_too_deep(content)
 

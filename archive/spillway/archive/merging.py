@@ -50,7 +50,7 @@ class Selection(NamedTuple):
 
 async def merged(
     archive: Archive, selection: Selection, after: Place, on_damage: OnDamage
-) -> AsyncGenerator[Batch, None]:
+) -> AsyncGenerator[Batch]:
     """Yields the selected events after a place, in sorted batches. If an object is damaged or in
     cold storage, it calls `on_damage` before it yields any event that may come after that object's.
     """
@@ -100,7 +100,7 @@ async def fetched(
     on_unread: Callable[[StoreError], None],
     tenants: list[str] | None = None,
     ahead_bytes: int = AHEAD_BYTES,
-) -> AsyncGenerator[tuple[Object, bytes, int], None]:
+) -> AsyncGenerator[tuple[Object, bytes, int]]:
     """Downloads the objects of an hour that overlap a selection, several at a time. Yields each in
     order, with its compressed bytes and their number of lines. Only the part with the selection's
     tenants is downloaded, or else that with `tenants`, if there are any."""

@@ -24,7 +24,7 @@ from functools import lru_cache
 from io import BytesIO
 from itertools import accumulate, groupby
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from isal import igzip, isal_zlib
@@ -61,7 +61,6 @@ _decompress: Callable[[bytes], bytes] = igzip.decompress
 _open_gzip: Callable[[BytesIO], Any] = igzip.open
 
 OnDamage = Callable[[Damaged], None]
-T = TypeVar("T")
 
 
 class Label(msgspec.Struct):
@@ -209,7 +208,7 @@ class Archive:
         """Returns the time before which events have expired, or 0 if none are known to have."""
         try:
             return msgspec.json.decode(await self.store.get(EXPIRED), type=Expired).before_ms
-        except (Missing, Cold, ValueError):  # it only serves warnings, so it must stop nothing
+        except Missing, Cold, ValueError:  # it only serves warnings, so it must stop nothing
             return 0
 
     async def record_expiry(self, before_ms: int) -> None:
@@ -303,7 +302,7 @@ class Archive:
         does not match the object."""
         try:
             blocks = await self.unpacked(archived.index_path, list[Block])
-        except (Missing, Cold):  # its writer was killed, or it is in cold storage
+        except Missing, Cold:  # its writer was killed, or it is in cold storage
             return None
         except Damaged as error:
             log.warning("%s; reading the whole object instead", error)
@@ -312,7 +311,7 @@ class Archive:
         lines = sum(block.lines for block in blocks)
         return blocks if (size, lines) == (archived.size, archived.lines) else None
 
-    async def unpacked(self, path: str, kind: type[T]) -> T:
+    async def unpacked[T](self, path: str, kind: type[T]) -> T:
         """Reads what `packed` made. Raises Missing, Damaged."""
         data = await self._get(path)
         try:

@@ -24,7 +24,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
 from contextlib import aclosing, suppress
 from datetime import datetime
 from functools import partial
-from typing import TypeVar
 
 from spillway.archive import bookmark, erasures
 from spillway.archive.bookmark import Behind, Bookmark
@@ -86,7 +85,6 @@ _TOP_TENANTS = 1000  # how many of the largest backlogs are searched for stopped
 
 # A handler returns the tenants whose storage quota is full.
 BatchHandler = Callable[[Batch], Awaitable[set[str]]]
-T = TypeVar("T")
 
 
 class Replay:
@@ -410,7 +408,7 @@ class Replay:
 
     async def _batches(
         self, after: Place, until_ms: int, tenants: Collection[str] = ()
-    ) -> AsyncGenerator[Batch, None]:
+    ) -> AsyncGenerator[Batch]:
         for span in self.mark.spans(after, until_ms):
             async with aclosing(
                 merged(self._archive, self._selection(*span, tenants), after, self._on_damage)
@@ -688,7 +686,7 @@ class Replay:
                 oldest[name] = ms_of(found[name].watermark_time) if name in found else 0
         return {tenant: ms for tenant, ms in oldest.items() if ms < mark.until_ms}
 
-    async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retrying[T](self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeats a call for as long as the cluster is unavailable or overloaded."""
         while True:
             try:

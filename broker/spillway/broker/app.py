@@ -226,7 +226,7 @@ class App:
         try:
             # Besides checking, this brings `node.json` up to the directory's level.
             node.levels.check(node.meta.directory.level)
-        except (StoreRefused, StorageFailed):
+        except StoreRefused, StorageFailed:
             self.close()
             raise
 

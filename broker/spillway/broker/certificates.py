@@ -64,5 +64,5 @@ def find_ca(path: str) -> Path | None:
 def _read(path: Path) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(path.read_bytes()) if path.is_file() else []
-    except (OSError, ValueError, x509.InvalidVersion):
+    except OSError, ValueError, x509.InvalidVersion:
         return []

@@ -200,7 +200,7 @@ def _is_clock_synchronized(minute: int) -> bool:
             ).returncode
             != _TIME_ERROR
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return True
 
 

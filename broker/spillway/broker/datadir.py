@@ -58,7 +58,7 @@ def claim(config: NodeConfig) -> Path:
         stored = json.loads(file.read_text())
     except OSError as error:
         raise DataDirError(f"data_dir {path} cannot be used: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise DataDirError(
             f"{file} is damaged; restore it from a backup, or restart this node with an empty "
             "data directory"
@@ -200,7 +200,7 @@ def shards_in(config: NodeConfig) -> int:
     """
     try:
         shards = read(Path(config.data_dir))["shards"]
-    except (OSError, ValueError, RecursionError, LookupError, TypeError):
+    except OSError, ValueError, RecursionError, LookupError, TypeError:
         # `claim` says what is wrong.
         return 0
     return shards if isinstance(shards, int) and 1 <= shards <= SHARDS_MAX else 0

@@ -43,7 +43,7 @@ from spillway.system.grpc_wakeups import drain_grpc_wakeups
 try:
     from uvloop import run as run_loop
 except ImportError:
-    from asyncio import run as run_loop  # type: ignore[assignment]
+    from asyncio import run as run_loop
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from spillway.client import forks
 from spillway.client.admin.admin import Admin
@@ -33,8 +33,6 @@ from spillway.contract.limits import PAYLOAD_BYTES_MAX
 if TYPE_CHECKING:
     from opentelemetry.trace import TracerProvider
     from spillway.client.consumer.on_demand import Listener, OnDemandConsumer
-
-Part = TypeVar("Part", bound=Producer | Consumer)
 
 
 class Client:
@@ -297,7 +295,7 @@ class Client:
             raise Closed("the client is not open: use `async with Client(...)`")
         return self._router, self._channels
 
-    def _registered(self, part: Part) -> Part:
+    def _registered[Part: Producer | Consumer](self, part: Part) -> Part:
         """Remembers a new producer or consumer, so that `close` closes it too."""
         self._producers_and_consumers = [p for p in self._producers_and_consumers if not p.closed]
         self._producers_and_consumers.append(part)

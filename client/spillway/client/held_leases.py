@@ -29,7 +29,7 @@ import itertools
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from spillway.client.outcomes import ACK, EXTEND, SKIP
 from spillway.contract.credits import Change
@@ -118,11 +118,7 @@ class Lease:
             self.unsure -= 1
 
 
-Held = TypeVar("Held", bound=Lease)
-Node = TypeVar("Node")
-
-
-class Credits(Protocol[Node]):
+class Credits[Node](Protocol):
     """Decides how much every node may send; see `CreditSplitter`."""
 
     @property
@@ -154,7 +150,7 @@ class Credits(Protocol[Node]):
         """Returns when to call `plan` even if nothing happened, or None."""
 
 
-class Opening(NamedTuple, Generic[Held]):
+class Opening[Held: Lease](NamedTuple):
     """Says what a new call tells its node."""
 
     number: int  # the call's number in the session
@@ -162,7 +158,7 @@ class Opening(NamedTuple, Generic[Held]):
     held: list[Held]
 
 
-class Delivery(NamedTuple, Generic[Held]):
+class Delivery[Held: Lease](NamedTuple):
     """Says what to do with leases that have arrived, in this order."""
 
     surplus: list[Held]  # to be released
@@ -170,7 +166,7 @@ class Delivery(NamedTuple, Generic[Held]):
     doubtful: list[Held]  # to be extended, and handed out if that succeeds
 
 
-class Due(NamedTuple, Generic[Held]):
+class Due[Held: Lease](NamedTuple):
     """Says what to do with leases that are half over."""
 
     extend: list[Held]
@@ -178,7 +174,7 @@ class Due(NamedTuple, Generic[Held]):
     untaken: list[Held]  # no handler has taken them in time; give them back
 
 
-class HeldLeases(Generic[Held, Node]):
+class HeldLeases[Held: Lease, Node]:
     """Holds the leases of one consumer."""
 
     def __init__(

@@ -534,7 +534,7 @@ class LeasedMessage:
         """When the broker accepted it. Raises InternalError if the broker sent no valid time."""
         try:
             return datetime.fromtimestamp(self._pb.enqueue_unix_ms / 1000, UTC)
-        except (ValueError, OverflowError, OSError):
+        except ValueError, OverflowError, OSError:
             raise InternalError(
                 f"the broker sent an invalid time: {self._pb.enqueue_unix_ms} ms since 1970"
             ) from None
@@ -736,7 +736,7 @@ class Settlement:
             f"{state}>"
         )
 
-    def __await__(self) -> Generator[Any, None, None]:
+    def __await__(self) -> Generator[Any]:
         if not self.done:
             waiter = asyncio.get_running_loop().create_future()
             if self._waiters is None:

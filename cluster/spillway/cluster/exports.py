@@ -69,9 +69,7 @@ class Exports:
         self._rate.charge(size, now)
         await asyncio.sleep(self._rate.wait(now))
 
-    async def send(
-        self, group: int, peer: str, position: Position | None
-    ) -> AsyncGenerator[bytes, None]:
+    async def send(self, group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes]:
         """Yields the chunks of a group's state for a peer. Resumes at `position` if that snapshot
         is still open, and begins a new one otherwise.
 
@@ -116,7 +114,7 @@ class Exports:
             if transfer.exporter is not None and not transfer.exporter.ended:
                 self._keep_for_resuming(key, transfer.exporter)
 
-    async def _wait_for_slot(self) -> AsyncGenerator[None, None]:
+    async def _wait_for_slot(self) -> AsyncGenerator[None]:
         """Waits for a place among the running exports, in the order of the calls. Yields from time
         to time until there is one."""
         acquiring = asyncio.ensure_future(self._slots.acquire())

@@ -340,9 +340,7 @@ class StateStore:
         rate."""
         await self._exports.pace(size)
 
-    def export(
-        self, group_id: int, peer: str, position: Position | None
-    ) -> AsyncGenerator[bytes, None]:
+    def export(self, group_id: int, peer: str, position: Position | None) -> AsyncGenerator[bytes]:
         """Yields a group's state for another node; see Exports.send."""
         return self._exports.send(group_id, peer, position)
 

@@ -34,7 +34,7 @@ halved, step by step, once no delivery has crossed a withdrawal for a while.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 CYCLE_SECONDS = 0.045  # how long the last credit may take to visit every node
 # A lease that was being replicated when its credit was withdrawn arrives within this time.
@@ -51,10 +51,8 @@ _ALL = 1 << 63  # more credit than there can be
 HINTS_FROM = 5
 SPARE_FACTOR = 4  # from this many messages of credit per node on, an idle node keeps one
 
-Node = TypeVar("Node")
 
-
-class Change(NamedTuple, Generic[Node]):
+class Change[Node](NamedTuple):
     """Says how much credit to give to a node. Negative amounts are withdrawn."""
 
     node: Node
@@ -103,7 +101,7 @@ class _Account:
         self.resting_until = 0.0
 
 
-class CreditSplitter(Generic[Node]):
+class CreditSplitter[Node]:
     """Splits `messages` and `bytes` of credit over nodes, which are any hashable values. The totals
     `messages_max` and `bytes_max` may be changed at any time, and the next `plan` follows them.
     While one of them is 0, all credit is withdrawn."""

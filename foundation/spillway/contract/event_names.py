@@ -92,7 +92,7 @@ def name_of(payload: bytes) -> str:
                     if len(value) <= EVENT_NAME_BYTES_MAX and name.isprintable()
                     else shown_name(name)
                 )
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _name_in_invalid_json(payload)
     return ""
 

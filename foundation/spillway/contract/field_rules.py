@@ -123,7 +123,7 @@ class FieldRules:
         out."""
         try:
             event = exact_json.decode(payload)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
         return self.apply_to(Hasher(secret), event, key, message_id, headers)
 
@@ -146,7 +146,7 @@ class FieldRules:
             # The event is encoded again even if no field was found. The original may have a key
             # twice, with the private value in the one that the parser has discarded.
             payload = exact_json.encode_event(event)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
         if _reveals_any(key, hidden_values):

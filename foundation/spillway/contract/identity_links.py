@@ -35,7 +35,7 @@ def keys_in(payload: bytes) -> list[str]:
             if event.type in ("identify", "alias")
             else []
         )
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return []
 
 
@@ -43,7 +43,7 @@ def identifies(payload: bytes, key: str) -> bool:
     """Returns whether an event has a key as its `userId`."""
     try:
         return b'"userId"' in payload and key in _keys_of(_decode_event(payload).user_id)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
 
 

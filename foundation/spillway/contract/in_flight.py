@@ -21,24 +21,22 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 WATCH_SECONDS = 0.25  # between checks whether to give up
 # How long a node may be silent once another node is known to lead a request's shard.
 MOVED_SECONDS_MAX = 1.0
 DEAD_SECONDS_MAX = 3.0  # without a response, while nothing else is heard from the node either
 
-Request = TypeVar("Request")
 
-
-class _Sent(NamedTuple, Generic[Request]):
+class _Sent[Request](NamedTuple):
     """A request that awaits its response, with the time at which it was sent."""
 
     at: float
     request: Request
 
 
-class InFlight(Generic[Request]):
+class InFlight[Request]:
     """The requests of one stream that have no response yet. Iterates over them, oldest
     first."""
 

@@ -241,7 +241,7 @@ def _reader(*names: str) -> _Fields:
             return [_NULL] * len(names)
         try:
             return list(map(bytes, msgspec.structs.astuple(decode(text))))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             found = dict(fields_in(text))
         return [found.get(name, _NULL) for name in names]
 
@@ -294,7 +294,7 @@ def _read_list(text: bytes) -> tuple[OptOuts, ...]:
         return ()
     try:
         items = _items(text.removeprefix(b"\xef\xbb\xbf"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         items = None
     if items is not None and len(items) <= LISTED_MAX:
         events = list(filter(may_opt_out, map(bytes, items)))
@@ -342,7 +342,7 @@ def _entries(value: bytes) -> list[tuple[str, bytes]]:
         return []
     try:
         return [(name.casefold(), bytes(value)) for name, value in _object(text).items()]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return [(name.casefold(), value) for name, value in fields_in(text)]
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import AnyStr
 
 
-def fits(parts: tuple[AnyStr, ...], name: AnyStr) -> bool:
+def fits[AnyStr: (bytes, str)](parts: tuple[AnyStr, ...], name: AnyStr) -> bool:
     """Returns whether a name consists of these parts, in order, with anything between them. `parts`
     are what the stars of a pattern separate, so there are at least two. Taking each part where it
     first occurs leaves the most to those behind it, so one pass decides."""

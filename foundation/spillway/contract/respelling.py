@@ -37,7 +37,7 @@ def respelled(tokens: Tokens) -> str:
     parser = _Parser(tokens)
     try:
         root = parser.whole()
-    except (SyntaxError, RecursionError):
+    except SyntaxError, RecursionError:
         return tokens.text
     if root.height <= HEIGHT_MAX and not parser.changed:
         return tokens.text

@@ -7,9 +7,7 @@ list, because only operators connect it, and its values depend on the catalog.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
-
-Declared = TypeVar("Declared")
+from typing import NamedTuple
 
 
 class Need(NamedTuple):
@@ -70,7 +68,7 @@ _NEEDS = {
 }
 
 
-def with_warehouse_needs(
+def with_warehouse_needs[Declared](
     kind: str, declared: Mapping[str, Declared]
 ) -> Mapping[str, Declared | Need]:
     """Adds the needs of a kind of warehouse to those of a policy, whose entries take precedence."""

@@ -15,7 +15,7 @@ an event passes all filters.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from spillway.contract.filters import PASSES, FilterError, refusal_of
 from spillway.contract.limits import NOTIFICATIONS
@@ -29,7 +29,7 @@ from spillway.v1.counts_pb2 import (
 ALL_EVENTS = "true"
 _NOTIFICATION_HEADERS = frozenset(("event-type", "event-tenant"))
 
-Reason: TypeAlias = DropReason.ValueType
+type Reason = DropReason.ValueType
 
 
 class Target(NamedTuple):

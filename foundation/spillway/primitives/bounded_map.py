@@ -11,13 +11,10 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-Key = TypeVar("Key")
-Value = TypeVar("Value")
+from typing import Any
 
 
-class BoundedMap(OrderedDict[Key, Value]):
+class BoundedMap[Key, Value](OrderedDict[Key, Value]):
     """Holds at most `most` entries, or that much weight. Assigning to a key leaves it in its place;
     `put` makes it the newest."""
 

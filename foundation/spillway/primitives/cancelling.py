@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 CANCEL_AGAIN_SECONDS = 0.5  # how long a cancelled task may tidy up undisturbed
 
@@ -38,7 +36,7 @@ def raise_own_cancellation() -> None:
         raise asyncio.CancelledError
 
 
-def shielded(inner: asyncio.Future[T]) -> asyncio.Future[T]:
+def shielded[T](inner: asyncio.Future[T]) -> asyncio.Future[T]:
     """Returns a future with the outcome of `inner`, whose cancellation does not reach `inner`.
 
     From Python 3.14 on, `asyncio.shield` logs an error with a traceback if `inner` fails after a

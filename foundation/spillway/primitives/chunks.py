@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 CHUNK_ITEMS = 128  # At a few microseconds for each item, a chunk takes well under a millisecond.
 
-_Item = TypeVar("_Item")
 
-
-def chunks(items: Iterable[_Item]) -> Iterator[list[_Item]]:
+def chunks[Item](items: Iterable[Item]) -> Iterator[list[Item]]:
     """Yields the items in lists of up to CHUNK_ITEMS. Pass a copy of a collection that may change
     between two chunks."""
     rest = iter(items)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
-
-Found = TypeVar("Found")
 
 
-async def wait_until(check: Callable[[], Found], seconds: float, poll_seconds: float) -> Found:
+async def wait_until[Found](
+    check: Callable[[], Found], seconds: float, poll_seconds: float
+) -> Found:
     """Calls `check` every `poll_seconds`. Returns its first true result, or its last one once
     `seconds` have passed. If the first call succeeds, this does not yield to other tasks."""
     time = asyncio.get_running_loop().time

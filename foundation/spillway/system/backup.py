@@ -187,7 +187,7 @@ def read_manifest(directory: Path | Bucket) -> Manifest:
     try:
         with _open(directory, FILE) as f:
             text = f.read(MANIFEST_BYTES_MAX)
-    except (FileNotFoundError, Missing):
+    except FileNotFoundError, Missing:
         raise BackupInvalid(
             f"{directory} is not a complete backup: it has no {FILE}; name another directory"
         ) from None

@@ -11,7 +11,7 @@ import hashlib
 import math
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from spillway.contract.http.sealed import Owner, with_secrets
 from spillway.contract.http.secrets import SEALED
@@ -20,7 +20,6 @@ from spillway.primitives.bounded_map import BoundedMap
 if TYPE_CHECKING:
     from spillway.contract.http.seal_keys import PrivateKeys
 
-T = TypeVar("T")
 REREAD_SECONDS = 2.0  # between readings of the file, while a key is missing
 # The cache has room for about 200,000 secrets. A dispatcher caches far fewer HTTP senders, so a
 # sender that it has to make again usually finds its secrets here.
@@ -46,7 +45,7 @@ class Keyring:
             OPENED_BYTES_MAX, lambda _, secret: len(secret) + ENTRY_BYTES
         )
 
-    def opened(self, http: T, owner: Owner, prefix: str = "http.") -> T:
+    def opened[T](self, http: T, owner: Owner, prefix: str = "http.") -> T:
         """Returns a target, an endpoint or a part of one with its secrets in clear; the same object
         if none is sealed. Raises ValueError, which shows no secret."""
         return with_secrets(

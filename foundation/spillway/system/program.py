@@ -64,7 +64,7 @@ def how_to_install(extra: str) -> str:
             importlib.metadata.distribution(PACKAGE).read_text("direct_url.json") or ""
         )
         url = origin["url"]
-    except (ImportError, ValueError, KeyError):
+    except ImportError, ValueError, KeyError:
         return f"install {PACKAGE}[{extra}] from where you got Spillway"
     pip = (
         f"{_shell_command(sys.executable)} -m pip"

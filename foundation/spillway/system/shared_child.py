@@ -102,7 +102,7 @@ class SharedChild:
             self._urgent = True
             await self._end_child()
             raise
-        except (OSError, EOFError):
+        except OSError, EOFError:
             self._urgent = not child.started
             raise ChildEnded(await self._end_child(), child.started) from None
         self._urgent = True

@@ -150,7 +150,7 @@ class Ingester:
             async with asyncio.timeout(CALL_SECONDS):
                 window = await dedup_seconds(self._client.admin, self._rules.target)
             window_text = f"is {window:.0f} s"
-        except (SpillwayError, TimeoutError):
+        except SpillwayError, TimeoutError:
             window, window_text = DEDUP_SECONDS, "cannot be read"
         for pending in unfinished:
             if (age := time.time() - pending.since) > window:

@@ -443,7 +443,7 @@ def fetch(settings: KafkaSettings, place: Place) -> Message | None:
             return None
         consumer.assign([TopicPartition(place.topic, place.partition, place.offset)])
         record = consumer.poll(CALL_SECONDS)
-    except (KafkaException, OverflowError):
+    except KafkaException, OverflowError:
         return None  # no such place can exist
     finally:
         consumer.close()

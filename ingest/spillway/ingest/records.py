@@ -162,7 +162,7 @@ def _json_field_reader(path: list[str]) -> Callable[[bytes], bytes]:
                     "Protobuf are not decoded, so use the key or a header"
                 ) from None
             raise BadRecord(str(error)) from None
-        except (UnicodeDecodeError, RecursionError):
+        except UnicodeDecodeError, RecursionError:
             raise BadRecord("the JSON is not UTF-8, or is nested too deeply") from None
         return b"" if found is None else str(found).encode()
 
@@ -315,7 +315,7 @@ def place_of(pointer: bytes) -> Place:
     """Reads the payload of a pointer. Raises BadRecord."""
     try:
         return msgspec.json.decode(pointer, type=Place)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise BadRecord(
             "the record's id marks it as a pointer, but its payload is not a position in Kafka"
         ) from None
@@ -356,7 +356,7 @@ def _headers_of(record: KafkaRecord) -> Headers:
     """
     try:
         pairs = _read_headers(record)
-    except (UnicodeDecodeError, SystemError):
+    except UnicodeDecodeError, SystemError:
         raise BadRecord("the name of a header is not UTF-8") from None
     headers: dict[str, str] = {}
     latest: dict[str, str] = {}  # by Kafka's name: the name under which its last value stands

@@ -8,14 +8,12 @@ import gzip
 import json
 import random
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from spillway.system.stores import Missing, Store, StoreError
 
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import World
-
-T = TypeVar("T")
 
 
 class SimStore(Store):
@@ -73,7 +71,7 @@ class SimStore(Store):
         """See Store."""
         await self._request(lambda: self.objects.pop(path, None))
 
-    async def _request(self, effect: Callable[[], T]) -> T:
+    async def _request[T](self, effect: Callable[[], T]) -> T:
         rnd, world = self._rnd, self._world
         seconds = rnd.uniform(0.002, 0.02) * (30 if not world.calm and rnd.random() < 0.1 else 1)
         if not world.calm and rnd.random() < self.failing / 10:

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import grpc
@@ -77,8 +77,6 @@ from tests.simulation.cluster.violation import Violation
 if TYPE_CHECKING:
     from tests.simulation.cluster.world import World
 
-T = TypeVar("T")
-U = TypeVar("U")
 
 UNANSWERED_MAX = 60  # records of a producer without an outcome
 HELD_MAX = 8  # runs that the handlers of a consumer have at a time
@@ -286,7 +284,7 @@ class ProducingApplication(Source, _Application):
     def _send_nowait(self, producer: Producer, sent: Sent) -> None:
         try:
             future = producer.send_nowait(**self._fields(sent), lane=self.lane)
-        except (BufferFull, Unavailable):
+        except BufferFull, Unavailable:
             self.world.counts["sends without room"] += 1
             self._refused(sent)
             return
@@ -718,7 +716,7 @@ class OperatingApplication(_Application, clients.Operator):
                     )
                 self.world.observers[group.group].restored(group.index, shard_in(directory, group))
 
-    async def _read_back(
+    async def _read_back[T, U](
         self, client: Client, change: Coroutine[Any, Any, T], read: Coroutine[Any, Any, U]
     ) -> tuple[T, U | None]:
         """Makes a change, and reads it back. Returns both results. The second is None if it may be

@@ -135,7 +135,7 @@ class SimLoop(asyncio.BaseEventLoop):
             if not handle._cancelled:
                 try:
                     handle._context.run(handle._callback, *handle._args)
-                except (SystemExit, KeyboardInterrupt):
+                except SystemExit, KeyboardInterrupt:
                     raise
                 except BaseException as error:
                     self.call_exception_handler(
@@ -337,7 +337,7 @@ def _end(coroutine: Any) -> None:
         try:
             coroutine.close()
             return
-        except (Exception, BaseExceptionGroup):
+        except Exception, BaseExceptionGroup:
             # It waits again, its `finally` fails, or a TaskGroup wraps the GeneratorExit.
             pass
 

@@ -8,7 +8,7 @@ import gc
 import itertools
 from collections.abc import Coroutine, Iterable
 from types import SimpleNamespace
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 from spillway.archive import archiver
@@ -32,8 +32,6 @@ from tests.simulation.priced.programs import (
     Web,
     event,
 )
-
-T = TypeVar("T")
 
 SOURCE = "events"
 TOOLS = tuple(f"tool{n}" for n in range(5))
@@ -106,7 +104,7 @@ class PricedWorld(World):
             record.message.payload = payload
         return request
 
-    def play(self, script: Coroutine[Any, Any, T]) -> T:
+    def play[T](self, script: Coroutine[Any, Any, T]) -> T:
         """Sets up the job, and returns what the customers' script then returns."""
 
         async def main() -> T:

@@ -193,9 +193,7 @@ class SimSnapshots:
     def __init__(self, node: SimNode) -> None:
         self._node = node
 
-    def export(
-        self, group: int, peer: str, position: Position | None
-    ) -> AsyncGenerator[bytes, None]:
+    def export(self, group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes]:
         """Raises NotImplementedError: the simulation moves states itself."""
         raise NotImplementedError
 

@@ -85,7 +85,7 @@ def test_a_change_may_break_off_at_any_write(
                 patch.setattr(kind, "write", failing(kind.write))
             try:
                 data_layout.divide(config, after)
-            except (StorageFailed, StoreRefused):
+            except StorageFailed, StoreRefused:
                 pass
             else:
                 break

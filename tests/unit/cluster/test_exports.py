@@ -56,14 +56,14 @@ def made(store: StateStore) -> Made:
     return Made(store)
 
 
-async def some(sending: AsyncGenerator[bytes, None], installer: Installer, count: int) -> None:
+async def some(sending: AsyncGenerator[bytes], installer: Installer, count: int) -> None:
     """Takes some chunks, then breaks the connection."""
     for _ in range(count):
         installer.feed(await anext(sending))
     await sending.aclose()
 
 
-async def rest(sending: AsyncGenerator[bytes, None], installer: Installer) -> None:
+async def rest(sending: AsyncGenerator[bytes], installer: Installer) -> None:
     async for chunk in sending:
         installer.feed(chunk)
 

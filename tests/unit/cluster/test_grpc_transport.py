@@ -84,7 +84,7 @@ async def test_a_node_calls_again_when_a_peer_fell_silent_in_the_middle_of_a_fra
 def sender(store: StateStore) -> GrpcTransport:
     """Returns node b, which sends what is in its store."""
 
-    def export(group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes, None]:
+    def export(group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes]:
         return store.export(group, peer, position)
 
     return GrpcTransport(lambda: hello("b"), "c", "b", {}, export)

@@ -120,7 +120,9 @@ def test_properties_never_take_the_place_of_other_columns():
 def test_what_is_beyond_a_cap_is_unmapped():
     wide = track(0, **{f"p{n}": n for n in range(400)})
     calls = [wide, *(track(n, f"Order {n}", total=n) for n in range(30))]
-    batch = batch_of(map(archived, range(31), calls), rules=layout.Rules(tables_max=20))
+    batch = batch_of(
+        map(archived, range(31), calls, strict=False), rules=layout.Rules(tables_max=20)
+    )
     rows = batch.rows
     assert len(rows) == 21 and len(rows["paid"][0]) <= layout.COLUMNS_MAX
     assert json.loads(rows["paid"][0]["_unmapped"])["properties"]["p399"] == 399

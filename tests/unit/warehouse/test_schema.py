@@ -12,7 +12,7 @@ FIRST_LAYOUT = Rules(layout=layout.FIRST_LAYOUT)
 
 
 def batch_with(*calls, tables=None, rules=None):
-    return batch_of(map(archived, range(len(calls)), calls), tables, rules)
+    return batch_of(map(archived, range(len(calls)), calls, strict=False), tables, rules)
 
 
 def named(*names):

@@ -58,7 +58,7 @@ def parse(event: Event) -> tuple[Call, Object]:
     content = event.content
     try:
         fields = decode(content.removeprefix(BOM_UTF8))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("the payload is not valid JSON") from None
     if not isinstance(fields, dict):
         raise ValueError("the payload is not a JSON object")

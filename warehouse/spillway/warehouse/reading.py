@@ -17,7 +17,7 @@ import re
 from collections.abc import Awaitable, Callable, Hashable
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import msgspec
 from spillway.archive import erasures
@@ -42,8 +42,6 @@ PAGE_READS_MAX, LISTINGS_MAX = 64, 256
 # How many erasures are handled before yielding to the event loop. They take a few milliseconds.
 ERASURES_PER_TURN = 500
 
-T = TypeVar("T")
-
 
 def stop_at_damage(error: Damaged) -> NoReturn:
     """Keeps a cursor from passing events that could not be read."""
@@ -62,7 +60,7 @@ class _SharedReads:
         self.reads: BoundedMap[Hashable, tuple[int, asyncio.Future[Any]]] = BoundedMap(reads_max)
         self._tick = tick
 
-    async def get(self, key: Hashable, read: Callable[[], Awaitable[T]], after: int = 0) -> T:
+    async def get[T](self, key: Hashable, read: Callable[[], Awaitable[T]], after: int = 0) -> T:
         """Returns the result of a read for `key` that began after the tick `after`. Starts one if
         there is none, or if it has failed."""
         began, task = self.reads.get(key, (0, None))

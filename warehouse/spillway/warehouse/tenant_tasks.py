@@ -106,7 +106,7 @@ class TenantTasks:
         try:
             async with self._turns.take((tables.destination, tables.tenant)) as turn:
                 await handlers[tables.task](tables, turn, request)
-        except (NoTurn, Busy):
+        except NoTurn, Busy:
             return
         except WarehouseError as error:
             request.report.failure = str(error)[:ERROR_LENGTH_MAX]

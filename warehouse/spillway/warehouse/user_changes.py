@@ -150,7 +150,7 @@ class UserChange(NamedTuple):
         """Returns the user's new row. `stored` is empty for a new user. A column that is None or
         missing, in either row, has no value."""
         stored_values = {name: value for name, value in stored.items() if value is not None}
-        row = {name: stored_values.get(name, self.fills[name]) for name in FIRST_CALL_COLUMNS}
+        row: Row = {name: stored_values.get(name, self.fills[name]) for name in FIRST_CALL_COLUMNS}
         # An erasure must remove the row if it covers any call that has left a trait in it.
         row[ACCEPTED_AT] = min(row[ACCEPTED_AT], self.fills[ACCEPTED_AT])
         # If `fills` is no longer than `row`, it has only FIRST_CALL_COLUMNS, and so no imports.

@@ -80,7 +80,7 @@ async def _ask(child: Child, job: Job) -> Response:
     except TimeoutError:
         child.end()
         raise WarehouseError(f"the warehouse did not respond within {seconds:g} s") from None
-    except (OSError, EOFError):
+    except OSError, EOFError:
         # Libraries in Rust and C++ abort if they get no memory.
         if (code := child.end()) in (OUT_OF_MEMORY, -signal.SIGABRT):
             raise WarehouseError(TOO_MUCH_MEMORY) from None

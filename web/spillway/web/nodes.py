@@ -278,7 +278,7 @@ class Nodes:
         node = await self._default_node_for(request)
         return await (at or node).call(method, request, token, seconds)
 
-    async def stream(self, method: str, request: bytes, token: str) -> AsyncGenerator[bytes, None]:
+    async def stream(self, method: str, request: bytes, token: str) -> AsyncGenerator[bytes]:
         """Yields the responses of a method that has many. Raises Refusal."""
         node = await self._default_node_for(request)
         call = node.channel.unary_stream(f"/spillway.v1.{method}")(

@@ -50,7 +50,7 @@ def version_of(value: bytes) -> int | None:
     need it."""
     try:
         return _decode_version(value).version
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None
 
 

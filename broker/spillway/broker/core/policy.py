@@ -7,7 +7,7 @@ policy.
 from __future__ import annotations
 
 import enum
-from typing import Annotated, TypeVar, cast
+from typing import Annotated, cast
 
 import msgspec
 from spillway.broker.core.bounds import Count, Number, Rate, Time, Weight
@@ -187,7 +187,6 @@ _LATER_FIELDS = {
     struct: [(stored_name(field), field.level) for field in FIELDS[kind] if field.level > 1]
     for struct, kind in ((Policy, "DeliveryPolicy"), (Need, "Need"))
 }
-Part = TypeVar("Part", Policy, Need)
 
 
 def as_stored(policy: Policy) -> Policy:
@@ -197,7 +196,7 @@ def as_stored(policy: Policy) -> Policy:
     return _trimmed(msgspec.structs.replace(policy, needs=needs) if needs else policy)
 
 
-def _trimmed(part: Part) -> Part:
+def _trimmed[Part: (Policy, Need)](part: Part) -> Part:
     values, defaults = msgspec.structs.astuple(part), msgspec.structs.astuple(_DEFAULTS[type(part)])
     end = len(values)
     while end > _ALWAYS_STORED[type(part)] and values[end - 1] == defaults[end - 1]:

@@ -81,7 +81,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from spillway.broker.core.bounds import NUMBER_MAX, TIME_MS_MAX, check_queue, version_of
@@ -235,7 +235,6 @@ _unpack_message_2 = _MESSAGE_2.unpack_from
 _MESSAGE_BYTES: Final = _MESSAGE.size
 _encode: Final = msgspec.msgpack.Encoder().encode
 
-Row = TypeVar("Row", bound=msgspec.Struct)
 _decoders: dict[type, Callable[[bytes], Any]] = {
     kind: msgspec.msgpack.Decoder(kind).decode
     for kind in (
@@ -292,7 +291,7 @@ def encode_row(row: msgspec.Struct) -> bytes:
     return _encode(row)
 
 
-def decode_row(kind: type[Row], value: bytes) -> Row:
+def decode_row[Row: msgspec.Struct](kind: type[Row], value: bytes) -> Row:
     """Returns a row from its value. Raises CorruptEntry."""
     try:
         row: Row = _decoders[kind](value)

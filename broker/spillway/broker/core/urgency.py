@@ -8,9 +8,9 @@ The levels are plain integers, because compiled code compares those without a ca
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Final
 
-Urgency: TypeAlias = int
+type Urgency = int
 
 NONE: Final = 0
 """Nothing waits."""

@@ -152,7 +152,7 @@ class Telemetry:
                         )
                     ).samples
                 )
-            except (grpc.aio.AioRpcError, Unavailable):
+            except grpc.aio.AioRpcError, Unavailable:
                 return {}
 
         return list(await asyncio.gather(*map(ask, self._members.siblings)))

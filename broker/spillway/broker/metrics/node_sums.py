@@ -111,7 +111,7 @@ class NodeSums:
         for labels, numbers in now.items():
             old = before.get(labels)
             if old is not None:
-                grown = list(map(sub, numbers, old))
+                grown = list(map(sub, numbers, old, strict=False))
                 # If a counter has fallen, the destination was deleted, and counts anew.
                 if min(grown) >= 0:
                     numbers = grown
@@ -122,7 +122,9 @@ class NodeSums:
                 else:
                     labels = (registry.OTHER, *labels[1:])
             total = totals.get(labels)
-            totals[labels] = numbers if total is None else list(map(combine, total, numbers))
+            totals[labels] = (
+                numbers if total is None else list(map(combine, total, numbers, strict=False))
+            )
 
     def _make_room(self, exists: Callable[[str], bool]) -> None:
         """Forgets deleted destinations once all names are taken."""

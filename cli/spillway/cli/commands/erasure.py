@@ -445,7 +445,7 @@ async def _preview(admin: Admin, tenant: str, users: Users, sources: Sources) ->
     try:
         async with asyncio.timeout(LOOK_SECONDS * (1 + len(users) / 1000)):
             return await admin.erase_users(tenant, _keys(users), dry_run=True, **sources)
-    except (Unavailable, TimeoutError):
+    except Unavailable, TimeoutError:
         remark("spillway: warning: the search for linked ids did not finish; continuing without it")
         return []
 

@@ -113,7 +113,7 @@ class _Sender:
 
     async def send(
         self, file: IO[bytes], delimiter: str, dry_run: bool
-    ) -> AsyncGenerator[TenantChange, None]:
+    ) -> AsyncGenerator[TenantChange]:
         """Yields the changes in the file's order."""
         calls: deque[asyncio.Task[list[TenantChange]]] = deque()
         done = 0

@@ -142,7 +142,7 @@ async def _destination_or(
 
     try:
         return await _destination(admin, name)
-    except (DestinationNotFound, PermissionDenied):
+    except DestinationNotFound, PermissionDenied:
         with suppress(DestinationNotFound, PermissionDenied):
             return await for_route()
         raise

@@ -87,7 +87,7 @@ class MockReceivers:
                 body, done = _respond(
                     destination, await request.json(), request.headers.get("Authorization", "")
                 )
-            except (ValueError, LookupError, TypeError, AttributeError):
+            except ValueError, LookupError, TypeError, AttributeError:
                 raise web.HTTPBadRequest(
                     text=f"the body is not what the recipe {destination} sends\n"
                 ) from None

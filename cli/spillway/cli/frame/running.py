@@ -12,7 +12,7 @@ import inspect
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 from spillway.cli.frame.signals import end_if_terminated, interruptible, on_sigterm
@@ -28,11 +28,10 @@ if TYPE_CHECKING:
 
 CONNECT_SECONDS = 10.0
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 Work = Callable[..., Coroutine[Any, Any, int | None]]  # returns the exit code, or None for 0
 
 
-def command(
+def command[Function: Callable[..., Any]](
     app: typer.Typer,
     name: str | None = None,
     *,

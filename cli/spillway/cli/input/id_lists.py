@@ -72,7 +72,7 @@ def _in_json(text: str) -> list[str]:
     try:
         # An id that is written as a number keeps its exact digits.
         ids = json.loads(text, parse_int=str, parse_float=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         ids = None
     if not isinstance(ids, list) or not all(isinstance(identifier, str) for identifier in ids):
         raise InvalidArgument(

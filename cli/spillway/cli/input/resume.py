@@ -14,7 +14,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import groupby, islice
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from spillway.cli.frame.signals import on_sigterm
 from spillway.cli.output.formatting import plural
@@ -25,7 +25,6 @@ from spillway.primitives.cancelling import shielded
 if TYPE_CHECKING:
     from spillway.client import Producer, Receipt, Record
 
-T = TypeVar("T")
 
 BATCH_RECORDS = 1000
 BATCHES_AHEAD = 2  # read while another one is sent
@@ -55,7 +54,7 @@ class Interrupted(SendingStopped):
     """Somebody pressed Ctrl-C, or sent SIGTERM."""
 
 
-def batches(
+def batches[T](
     parts: Iterable[list[tuple[int, T]]],
     make: Callable[[int, T], Record | None],
     place: Callable[[], int],
@@ -238,7 +237,7 @@ def _interrupts() -> Iterator[asyncio.Event]:
 
     try:
         loop.add_signal_handler(signal.SIGINT, first)
-    except (ValueError, RuntimeError, NotImplementedError):  # not in the main thread, or on Windows
+    except ValueError, RuntimeError, NotImplementedError:  # not in the main thread, or on Windows
         yield interrupted
         return
     try:

@@ -275,7 +275,7 @@ def moment(text: str | datetime) -> datetime:
                 if _UNIX_TIME.fullmatch(text)
                 else datetime.fromisoformat(text)
             )
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             raise typer.BadParameter(f"{text!r} is not {_TIMES}") from None
     if found.tzinfo is None:
         raise typer.BadParameter(

@@ -8,12 +8,10 @@ second case changes the exit code.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from spillway.cli.output.printing import remark
 from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
-
-T = TypeVar("T")
 
 
 class LeftOut(NamedTuple):
@@ -31,7 +29,7 @@ class LeftOut(NamedTuple):
         return EXIT_UNAVAILABLE if self.missing else 0
 
 
-async def listed(found: AsyncIterator[T], limit: int) -> tuple[list[T], LeftOut]:
+async def listed[T](found: AsyncIterator[T], limit: int) -> tuple[list[T], LeftOut]:
     """Returns the first `limit` items, or all if it is 0, and what is left out. Raises Unavailable
     if shards did not respond and no item arrived."""
     from spillway.client import Unavailable

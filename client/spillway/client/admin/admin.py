@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 from spillway.client.admin import chunked
@@ -98,8 +98,6 @@ SELECTORS_LEVEL = 9  # the feature level from which calls know `reason` and `hel
 FIND_TIMEOUT_SECONDS = 30.0
 FIND_ATTEMPT_SECONDS_MAX = 20.0  # the broker may look through very many queues
 PAGE_SIZE, STATS_PAGE_SIZE = 100, 1000
-
-T = TypeVar("T")
 
 
 class Admin(
@@ -866,7 +864,7 @@ class Admin(
         await self._call_about(NotFound, request, timeout)
 
 
-async def _next_response(
+async def _next_response[T](
     call: grpc.aio.UnaryStreamCall[Any, T],
     channel: grpc.aio.Channel,
     address: str,

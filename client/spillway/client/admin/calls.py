@@ -11,7 +11,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Container
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -47,8 +47,6 @@ _NO_EFFECT = re.compile(
     "failed to connect to all addresses|errors resolving|DNS resolution failed"
     "|the meta group has no leader|does not lead the meta group|the cluster is at feature level"
 )
-
-T = TypeVar("T")
 
 
 class Calls:
@@ -102,7 +100,7 @@ class Calls:
                     raise translated(error) from None
         return await self._call(request, timeout)
 
-    async def _at_any_node(
+    async def _at_any_node[T](
         self,
         call: Callable[[Any, float], Awaitable[T]],
         timeout: float,
@@ -151,7 +149,7 @@ class Calls:
             if ahead is not None:
                 ahead.cancel()
 
-    async def _attempt(
+    async def _attempt[T](
         self, turn: int, older: set[str], call: Callable[[Any, float], Awaitable[T]], seconds: float
     ) -> T:
         """Makes a call at one node: with each `turn`, at the next one that is up. `call` gets the

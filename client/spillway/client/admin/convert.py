@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable, Mapping, MutableSequence
 from datetime import UTC, datetime
 from functools import cache, partial
 from types import UnionType
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, get_args, get_origin, get_type_hints
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -80,8 +80,6 @@ _OUTCOMES = {
     if number
 }
 _OUTCOME_NAMES = {number: name for name, number in _OUTCOMES.items()}
-T = TypeVar("T")
-E = TypeVar("E", bound=enum.Enum)
 
 # Names in the protocol -> names in Python, where they differ.
 _NAMES = {
@@ -141,7 +139,7 @@ def moment(stamp: Timestamp) -> datetime:
     """Translates a moment to a datetime in UTC. Raises InternalError if there is no such time."""
     try:
         return stamp.ToDatetime(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise InternalError(
             f"the broker sent an invalid time: {stamp.seconds} s since 1970"
         ) from None
@@ -173,7 +171,7 @@ def _seconds(value: Duration) -> float:
     return float(value.seconds + value.nanos / 1e9)
 
 
-def member(kind: type[E], value: int) -> E:
+def member[E: enum.Enum](kind: type[E], value: int) -> E:
     """Translates a value of an enumeration. Values that only later brokers know become the one for
     0."""
     try:
@@ -249,7 +247,7 @@ def _fields_to_pb(path: str, kind: str, values: Any, out: Any) -> None:
         else:
             try:
                 put(out, field, _value_to_pb(where, field, value))
-            except (TypeError, UnicodeError):  # their texts may repeat a secret
+            except TypeError, UnicodeError:  # their texts may repeat a secret
                 raise InvalidArgument(
                     where, "has the wrong type, or text that UTF-8 cannot encode"
                 ) from None
@@ -362,7 +360,7 @@ def tenant_to_pb(path: str, tenant: Tenant) -> pb.Tenant:
         out = pb.Tenant(
             name=tenant.name, disabled=tenant.disabled, filter=tenant.filter, etag=tenant.etag
         )
-    except (TypeError, UnicodeError):
+    except TypeError, UnicodeError:
         raise InvalidArgument(
             path, "name, filter and etag must be text that UTF-8 can encode, and disabled a bool"
         ) from None
@@ -402,7 +400,7 @@ def _subscription_to_pb(path: str, target: str, subscription: Subscription, out:
         encoded.filter, encoded.disabled = subscription.filter, subscription.disabled
         encoded.etag, encoded.must_not_exist = subscription.etag, subscription.must_not_exist
         encoded.keep_disabled = subscription.keep_disabled
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise InvalidArgument(
             path, "target, filter and etag must be text that UTF-8 can encode, and disabled a bool"
         ) from None
@@ -588,7 +586,7 @@ def scope_to_pb(scope: TokenScope) -> token_pb2.TokenScope:
 # Reports
 
 
-def from_pb(kind: type[T], message: Any, /, **others: Any) -> T:
+def from_pb[T](kind: type[T], message: Any, /, **others: Any) -> T:
     """Builds an instance of `kind` from a protobuf message whose fields have the same names.
     `others` gives the values of the fields that cannot be copied in this way."""
     # Classes can be hashed, although mypy denies it in the call of `_fields_of`.

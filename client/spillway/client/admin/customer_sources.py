@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 from spillway.client.admin.calls import TIMEOUT_SECONDS, Calls
 from spillway.client.admin.convert import from_pb
@@ -20,8 +19,6 @@ from spillway.v1 import customer_sources_pb2 as pb
 CHANGE_TIMEOUT_SECONDS = 60.0  # a removal waits until every process knows of it
 # A call about a whole customer works on this many of its sources at a time.
 SOURCES_AT_ONCE = 8
-
-T = TypeVar("T")
 
 
 class CustomerSourceCalls(Calls):
@@ -100,7 +97,7 @@ class CustomerSourceCalls(Calls):
         return [source.tenant for source in await self.list_sources(tenant, removed=True)]
 
 
-async def for_each(tenants: Sequence[str], call: Callable[[str], Awaitable[list[T]]]) -> list[T]:
+async def for_each[T](tenants: Sequence[str], call: Callable[[str], Awaitable[list[T]]]) -> list[T]:
     """Makes a call for each tenant, a few at a time, and joins the results in the same order."""
     found: list[T] = []
     for first in range(0, len(tenants), SOURCES_AT_ONCE):

@@ -26,7 +26,7 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, ClassVar, Generic, Self, TypeVar
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from spillway.client.consumer.lease_streams import FORWARD_SECONDS, LeaseStream
 from spillway.client.consumer.settlements import Settler
@@ -61,8 +61,6 @@ LEASE_TOTAL_SECONDS = 3600.0
 # How long the consumer waits after a change of leader, before it reports to both nodes which leases
 # arrived.
 RESUBSCRIBE_SECONDS = 0.25
-
-T = TypeVar("T")
 
 
 class ConsumerState(enum.Enum):
@@ -680,7 +678,7 @@ class Consumer:
         await self._settler.close()
 
 
-class _UntilClosed(Generic[T]):
+class _UntilClosed[T]:
     """Iterates over what a consumer hands out. Unlike a generator, it can be shared by tasks, and
     outlives a cancellation."""
 

@@ -18,7 +18,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from difflib import get_close_matches
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.client.admin.convert import CLASSES, FIELDS, python_field
 from spillway.client.errors import InvalidArgument
@@ -31,8 +31,6 @@ from spillway.contract.field_paths import split_paths
 from spillway.contract.http.fields import AUTHENTICATION, HIDDEN, RULE_LISTS, hidden
 from spillway.contract.http.guard import GUARDS
 from spillway.contract.policy import Field
-
-T = TypeVar("T", Destination, Tenant)
 
 SHORT_MAX = 100  # characters of a number, a duration or a choice
 _TABLES, _LISTS = (kinds.TABLE, kinds.STATUSES), (kinds.TEXTS, kinds.CHOICES)
@@ -59,7 +57,7 @@ _NOT_SHOWN = (
 _SWITCH = Field("", kinds.SWITCH)
 
 
-def with_texts(owner: T, texts: Mapping[str, str]) -> T:
+def with_texts[T: (Destination, Tenant)](owner: T, texts: Mapping[str, str]) -> T:
     """Returns a destination or tenant with some fields changed. A text that equals what `texts_of`
     shows changes nothing, so a form can send back a hidden secret without erasing it. Raises
     InvalidArgument naming the key. Nodes check the ranges."""

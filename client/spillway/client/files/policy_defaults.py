@@ -41,7 +41,7 @@ def _filled_policy(kind: str, given: Any) -> Any:
     range includes it."""
     found: dict[str, Any] = {}
     for field in FIELDS[kind]:
-        value = getattr(given, field.name)
+        value: Any = getattr(given, field.name)
         if field.kind in ENTRIES:
             value = {
                 key: _filled_policy(ENTRIES[field.kind], own) for key, own in sorted(value.items())

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import grpc
 from spillway.client.errors import InternalError, SpillwayError, Unavailable, from_rpc_error
@@ -38,10 +38,7 @@ class Request:
         self.frame = frame
 
 
-B = TypeVar("B", bound=Request)
-
-
-class RequestStream(Generic[B]):
+class RequestStream[B: Request]:
     """Keeps one stream to one node going while there is work."""
 
     def __init__(

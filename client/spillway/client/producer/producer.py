@@ -529,7 +529,7 @@ class Producer:
         except InvalidArgument as error:
             _, _, description = str(error).partition(": ")
             raise InvalidArgument(f"records[{len(encoded)}].{error.field}", description) from None
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             # The loop has stopped at `record`, which could not be unpacked or encoded.
             if isinstance(record, Record):
                 raise  # a bug
@@ -671,7 +671,7 @@ class Producer:
             options += frames.IS_EVENT
         try:
             track, name = self._queue_names[destination, tenant, key]
-        except (KeyError, TypeError):  # TypeError: not a name, but something unhashable
+        except KeyError, TypeError:  # TypeError: not a name, but something unhashable
             track, name = self._cache_queue_name(destination, tenant, key)
         return track, frames.record(name, payload, headers, id, options, self.payload_bytes_max)
 

@@ -144,7 +144,7 @@ class Contexts:
     def _parsed(self) -> dict[str, Any]:
         try:
             text = self.path.read_bytes()
-        except (FileNotFoundError, NotADirectoryError):  # system users have HOME=/dev/null
+        except FileNotFoundError, NotADirectoryError:  # system users have HOME=/dev/null
             return {"format": FORMAT, "selected": "", "previous": "", "contexts": {}}
         except OSError as error:
             raise ContextError(f"{self.path} cannot be read: {error.strerror}") from None

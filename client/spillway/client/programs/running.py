@@ -12,7 +12,6 @@ import gc
 import signal
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
-from typing import TypeVar
 
 from spillway.client.errors import SpillwayError
 from spillway.client.programs.contexts import ContextError
@@ -20,8 +19,6 @@ from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
 from spillway.client.programs.monitoring import configure_logs
 from spillway.client.programs.servers import event_loop
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
-
-T = TypeVar("T")
 
 
 class Failed(Exception):
@@ -71,7 +68,7 @@ def stop_on_signals(stack: AsyncExitStack, stop: Callable[[], None]) -> None:
         stack.callback(loop.remove_signal_handler, number)
 
 
-def option_type(convert: Callable[[str], T]) -> Callable[[str], T]:
+def option_type[T](convert: Callable[[str], T]) -> Callable[[str], T]:
     """Returns a `type` for argparse that shows the text of a ValueError. By itself, argparse shows
     the value, which may be secret."""
 

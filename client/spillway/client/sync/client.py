@@ -15,7 +15,7 @@ from contextlib import suppress
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.client import forks
 from spillway.client.errors import Closed
@@ -28,8 +28,6 @@ log = logging.getLogger("spillway.client")
 
 # How long a program that ends without closing its clients waits for what it has sent and settled.
 EXIT_SECONDS = 5.0
-
-T = TypeVar("T")
 
 
 class Client(ClientMethods):
@@ -171,7 +169,7 @@ class Consumer(ConsumerMethods):
         return _until_closed(self.next_run)
 
 
-def _until_closed(take: Callable[[], T | None]) -> Iterator[T]:
+def _until_closed[T](take: Callable[[], T | None]) -> Iterator[T]:
     with suppress(Closed):
         while (taken := take()) is not None:
             yield taken

@@ -11,13 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.client import leases as aio_leases
 from spillway.client.sync.lease_methods import LeasedMessageMethods, LeasedRunMethods
 from spillway.client.sync.loop_thread import LoopThread
-
-T = TypeVar("T")
 
 
 class LeasedRun(LeasedRunMethods):
@@ -94,14 +92,14 @@ class _NoLoop(LoopThread):
     def __init__(self) -> None:
         """Starts no thread."""
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> Any:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> Any:
         """Runs a coroutine until it raises its error."""
         try:
             coroutine.send(None)
         finally:
             coroutine.close()
 
-    def call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+    def call[T](self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Calls a function."""
         return function(*args, **kwargs)
 

@@ -12,12 +12,10 @@ import concurrent.futures
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.client import forks
 from spillway.client.errors import Closed
-
-T = TypeVar("T")
 
 
 class LoopThread:
@@ -40,7 +38,7 @@ class LoopThread:
             asyncio.set_event_loop(self.loop)
             self.loop.run_forever()
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Runs a coroutine in the loop and waits for it. KeyboardInterrupt cancels it."""
         future = self.submit(coroutine)
         try:
@@ -49,7 +47,7 @@ class LoopThread:
             future.cancel()
             raise
 
-    def submit(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Starts a coroutine in the loop. Raises Closed once the loop has ended, and Forked if it
         runs in the parent process."""
         if not self.thread.is_alive():
@@ -65,7 +63,7 @@ class LoopThread:
         else:
             self.run(coroutine)
 
-    def call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+    def call[T](self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
         """Calls a function in the loop and waits for it."""
 
         async def called() -> T:
@@ -86,7 +84,7 @@ class LoopThread:
 
         self.run(settled())
 
-    def collect(self, items: AsyncIterator[T]) -> list[T]:
+    def collect[T](self, items: AsyncIterator[T]) -> list[T]:
         """Runs an asynchronous generator in the loop, and returns all that it yields."""
 
         async def collected() -> list[T]:
@@ -94,7 +92,7 @@ class LoopThread:
 
         return self.run(collected())
 
-    def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
+    def iterate[T](self, items: AsyncIterator[T]) -> Iterator[T]:
         """Yields what an asynchronous generator yields in the loop, which must never be None.
         Closes it when the caller stops."""
         # After a KeyboardInterrupt, the generator may still be running. Closing it then would raise

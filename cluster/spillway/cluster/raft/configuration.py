@@ -111,7 +111,7 @@ class Configuration:
 def _field_count(data: bytes) -> int:
     try:
         return len(msgspec.msgpack.decode(data, type=list))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return 0
 
 

@@ -96,9 +96,7 @@ EXIT_REFUSED = 3
 class SnapshotStore(Protocol):
     """Lists what the host needs of the state store to send and take in snapshots."""
 
-    def export(
-        self, group: int, peer: str, position: Position | None
-    ) -> AsyncGenerator[bytes, None]:
+    def export(self, group: int, peer: str, position: Position | None) -> AsyncGenerator[bytes]:
         """Yields the group's rows as of one moment, in chunks for a peer. Goes on from `position`
         if that moment is still kept. Otherwise begins a new snapshot with its first chunk."""
 
@@ -981,7 +979,7 @@ class RaftHost:
 
     async def export(
         self, group: int, peer: str, position: Position | None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yields the state of a group in chunks, for a peer that fetches it. Goes on from
         `position` if possible.
 

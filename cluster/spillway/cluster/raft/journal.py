@@ -106,7 +106,7 @@ class JournalStore:
             return
         try:
             self.node = msgspec.msgpack.decode(row, type=NodeRow)
-        except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
             self._refuse("its node row is damaged; restart this node with an empty data directory")
 
         if self.node.format > FORMAT:

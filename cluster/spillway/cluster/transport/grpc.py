@@ -480,7 +480,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
                     self._refused_by(peer, error)
             except TimeoutError:
                 self._timeouts.timed_out(peer, asyncio.get_running_loop().time())
-            except (grpc.aio.UsageError, asyncio.InvalidStateError):
+            except grpc.aio.UsageError, asyncio.InvalidStateError:
                 pass
             except asyncio.CancelledError:
                 # Also comes if the reader has timed out: it cancels the call, and a write that is

@@ -165,7 +165,7 @@ class MemoryTransport:
         network: MemoryNetwork,
         node_id: str,
         hello: Callable[[], PeerHello],
-        export: Callable[[int, str, Position | None], AsyncGenerator[bytes, None]] | None = None,
+        export: Callable[[int, str, Position | None], AsyncGenerator[bytes]] | None = None,
         process: Process = ONLY,
     ) -> None:
         """`hello()` returns what peers are told. `export(group, peer, position)` yields the chunks

@@ -241,7 +241,7 @@ class TlsFiles:
             _, client_end = _handshake_in_memory(server, client)
             found = client_end.getpeercert() or {}
             return float(ssl.cert_time_to_seconds(str(found["notAfter"])))
-        except (ssl.SSLError, OSError, KeyError):
+        except ssl.SSLError, OSError, KeyError:
             return 0.0
 
     def _use(self, pem: list[bytes]) -> None:
@@ -341,7 +341,7 @@ async def _handshake_with(address: str, context: ssl.SSLContext) -> Mapping[str,
         raise _Refused(
             f"{address} refuses the certificate of this side: {_reason_of(error)}"
         ) from None
-    except (OSError, TimeoutError):
+    except OSError, TimeoutError:
         return None
     finally:
         if transport is not None:

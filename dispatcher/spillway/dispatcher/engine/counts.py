@@ -38,7 +38,7 @@ class Counts:
 
     def since(self, earlier: Counts) -> Counts:
         """Returns what was counted since `earlier`, a copy that was made then."""
-        return Counts(*map(sub, values(self), values(earlier)))
+        return Counts(*map(sub, values(self), values(earlier), strict=False))
 
 
 NAMES = tuple(field.name for field in fields(Counts))

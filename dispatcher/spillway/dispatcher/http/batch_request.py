@@ -134,7 +134,7 @@ def _checked(payload: bytes, one_line: bool) -> bytes | None:
             payload = payload.removeprefix(_BOM)
             payload.decode()
         _check_json(payload)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return _in_one_line(payload) if one_line else payload
 

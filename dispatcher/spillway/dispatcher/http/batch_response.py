@@ -61,7 +61,7 @@ def refusals_in(
         entries = _listed(settings, result, count) if expression else _results(result.body, count)
     except MappingError as error:
         raise Unreadable(str(error)) from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Unreadable(result.detail or "the response is incomplete or is not JSON") from None
 
     # A position of -1 stands for an entry that names no message, and fails the check below.

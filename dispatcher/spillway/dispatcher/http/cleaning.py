@@ -125,7 +125,7 @@ class Cleaner:
             return None
         try:
             event: dict[str, Any] = exact_json.decode(payload)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return None
 
         plan = self._plan

@@ -203,7 +203,7 @@ def type_of(payload: bytes) -> str:
             return JSON
     except UnicodeDecodeError:
         return BYTES
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         pass  # it only begins like JSON
     return TEXT if payload and len(payload.translate(None, _NOT_IN_TEXT)) == len(payload) else BYTES
 

@@ -8,7 +8,7 @@ plain LRU cache, a tenant that keeps changing them would evict the entries of al
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from spillway.contract.http.sealed import Owner
 from spillway.primitives.bounded_map import BoundedMap
@@ -16,10 +16,9 @@ from spillway.primitives.bounded_map import BoundedMap
 # Entries of one owner: for a moment after a change, leases come with the old settings and with the
 # new.
 OWNER_ENTRIES_MAX: Final = 2
-Value = TypeVar("Value")
 
 
-class OwnerCache(Generic[Value]):
+class OwnerCache[Value]:
     """Evicts an owner's oldest entry if that owner has too many, and the least recently used entry
     if the whole cache is full."""
 

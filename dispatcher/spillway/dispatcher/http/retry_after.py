@@ -55,7 +55,7 @@ def retry_after(value: str | None, now: float) -> float | None:
         )
         # The form of asctime is in GMT, but does not say so.
         until = (date if date.tzinfo else date.replace(tzinfo=UTC)).timestamp()
-    except (ValueError, TypeError, OverflowError, OSError):
+    except ValueError, TypeError, OverflowError, OSError:
         return None
     return min(max(until - now, 0.0), WAIT_SECONDS_MAX)
 

@@ -13,7 +13,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 from urllib.parse import quote
 
 from spillway.client.endpoints import Endpoint, HttpTarget
@@ -24,7 +23,6 @@ from spillway.contract.http.sealed import Owner
 from spillway.contract.http.secrets import REFERENCE, REFERENCE_FORMS, expanded
 from spillway.system.keyring import Keyring
 
-H = TypeVar("H", Endpoint, HttpTarget)
 FILE_BYTES_MAX = 1 << 20
 PEM_MARK = "-----BEGIN "
 _DER = (b"\x30\x81", b"\x30\x82")  # how certificates, keys and PKCS #12 files begin
@@ -42,7 +40,7 @@ def values_of(references: Mapping[str, str], folder: Path | None) -> dict[str, s
     return {name: _read(reference, folder) for name, reference in references.items()}
 
 
-def resolved(endpoint: H, values: Mapping[str, str]) -> H:
+def resolved[H: (Endpoint, HttpTarget)](endpoint: H, values: Mapping[str, str]) -> H:
     """Returns a target or endpoint with the value of each `${name}`. Raises ValueError, which shows
     no secret."""
     if not values:
@@ -67,7 +65,7 @@ def resolved(endpoint: H, values: Mapping[str, str]) -> H:
     )
 
 
-def opened(endpoint: H, keyring: Keyring, owner: Owner) -> H:
+def opened[H: (Endpoint, HttpTarget)](endpoint: H, keyring: Keyring, owner: Owner) -> H:
     """Returns a target or endpoint with its sealed secrets in clear. Whoever has the public key can
     seal what no node has checked, so it is checked here. Raises ValueError, which shows no
     secret."""

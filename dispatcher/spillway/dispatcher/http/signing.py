@@ -13,7 +13,6 @@ from base64 import b64encode
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import cycle
-from typing import TypeVar
 
 from spillway.client.endpoints import Endpoint, HttpTarget
 from spillway.contract.http.headers import STANDARD_HEADERS
@@ -21,7 +20,6 @@ from spillway.contract.http.rotation import end_seconds
 from spillway.contract.http.sealed import signing_secret_id
 from spillway.contract.http.secrets import ASYMMETRIC, PLAIN, SIGNING_FORMS, signing_key
 
-H = TypeVar("H", Endpoint, HttpTarget)
 SIGNATURE_HEADERS = frozenset(STANDARD_HEADERS)
 
 
@@ -60,7 +58,7 @@ class Signer:
         return dict(zip(self._names, cycle((webhook_id, timestamp, signatures))))
 
 
-def still_signing(endpoint: H, now: float) -> tuple[H, float]:
+def still_signing[H: (Endpoint, HttpTarget)](endpoint: H, now: float) -> tuple[H, float]:
     """Returns a target or endpoint without its expired signing secrets, and the time when the next
     one expires, or infinity. The first secret never expires. Times are seconds since 1970."""
     if not endpoint.signing_secret_ends:

@@ -21,7 +21,6 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from spillway.dispatcher.http1.handshakes import RunStep, Step
 
@@ -32,8 +31,6 @@ OPENING_MAX = 2
 # for the timer, and more handshakes than this would only queue for their threads.
 OPENING_MAX_WHEN_IDLE = 20
 RAMP_UP_SECONDS = 0.02
-
-_Connection = TypeVar("_Connection")
 
 
 class ConnectPacer:
@@ -53,9 +50,9 @@ class ConnectPacer:
         # connection, or should only look for an idle one.
         self.waiting: OrderedDict[asyncio.Future[bool], None] = OrderedDict()
 
-    async def idle_or_turn(
-        self, take_idle: Callable[[], _Connection | None], has_time_to_spare: bool = False
-    ) -> _Connection | None:
+    async def idle_or_turn[Opened](
+        self, take_idle: Callable[[], Opened | None], has_time_to_spare: bool = False
+    ) -> Opened | None:
         """Returns an idle connection from `take_idle`, or None when the caller may open one."""
         opening_max = OPENING_MAX_WHEN_IDLE if has_time_to_spare else OPENING_MAX
         may_open = self._opening < opening_max and not self.waiting

@@ -90,7 +90,7 @@ def numeric(host: str, port: int) -> Sequence[Address]:
                 host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )
         ]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ()
 
 
@@ -194,7 +194,7 @@ class Resolver:
         except TimeoutError:
             if not name.addresses:
                 raise socket.gaierror(socket.EAI_AGAIN, "the DNS server does not respond") from None
-        except (OSError, UnicodeError):
+        except OSError, UnicodeError:
             if not name.addresses:
                 raise
 

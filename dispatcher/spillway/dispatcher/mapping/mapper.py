@@ -267,7 +267,7 @@ def _sizes_of_fields(content: bytes, names: list[str]) -> dict[str, float]:
     each has those of the whole."""
     try:
         fields = _fields_in(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return dict.fromkeys(names, _size_of_json(content))
     return {name: _size_of_json(bytes(fields[name])) for name in names if name in fields}
 

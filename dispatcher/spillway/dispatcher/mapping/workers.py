@@ -194,7 +194,7 @@ class Workers:
         try:
             async with asyncio.timeout(RESPONSE_SECONDS):
                 response = await worker.ask(job)
-        except (ConnectionError, EOFError):
+        except ConnectionError, EOFError:
             return CPU_SECONDS_MAX, None, _ended(worker.end(), worker.started)
         except BaseException:
             worker.end()

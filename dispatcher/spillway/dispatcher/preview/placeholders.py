@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.client.endpoints import Endpoint, HttpTarget
 from spillway.contract.http.fields import AUTHENTICATION
 from spillway.contract.http.sealed import WRAPPER, with_secrets
 from spillway.contract.http.secrets import SEALED, expanded, used_in
 
-T = TypeVar("T", HttpTarget, Endpoint)
 HIDDEN = "HIDDEN"  # valid in every part of a request
 _HIDDEN_WRAPPER = f'{{"{HIDDEN}": ${{events}}}}'
 _NO_LOGIN: dict[str, Any] = dict.fromkeys(AUTHENTICATION)
@@ -24,7 +23,7 @@ _NO_LOGIN: dict[str, Any] = dict.fromkeys(AUTHENTICATION)
 _STRING = re.compile(r'"((?:[^"\\]|\\.)*)"(\s*:)?')
 
 
-def with_placeholders(http: T, show: bool) -> T:
+def with_placeholders[T: (HttpTarget, Endpoint)](http: T, show: bool) -> T:
     """Returns a target or endpoint that needs no secret of a dispatcher, and has no authentication.
     With `show`, secrets that are stored in clear stay as they are."""
     placeholders = {name: f"{HIDDEN}-{name}" for name in http.secrets}

@@ -47,7 +47,9 @@ def is_allowed(account: str, patterns: Sequence[str]) -> bool:
 def _matches(account: str, pattern: str) -> bool:
     """Compares label by label, so that a star cannot match across a dot or a colon."""
     parts, pattern_parts = re.split("([.:])", account), re.split("([.:])", pattern)
-    return len(parts) == len(pattern_parts) and all(map(matches, pattern_parts, parts))
+    return len(parts) == len(pattern_parts) and all(
+        map(matches, pattern_parts, parts, strict=False)
+    )
 
 
 def chooses_host(url: str) -> bool:

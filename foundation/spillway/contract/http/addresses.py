@@ -124,5 +124,5 @@ def special_host(host: str) -> str | None:
     try:
         # "127.1", "0x7f000001": resolvers take them.
         return special(socket.inet_ntoa(socket.inet_aton(name)))
-    except (OSError, ValueError):  # the latter for a NUL
+    except OSError, ValueError:  # the latter for a NUL
         return None

@@ -20,7 +20,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from spillway.contract.field_paths import PATHS_MAX
 from spillway.contract.http.secrets import SEALED
@@ -50,8 +50,6 @@ from spillway.contract.policy import (
     named,
 )
 from spillway.contract.warehouses import EVENT_TABLES_DEFAULT, EVENT_TABLES_MAX, KINDS
-
-T = TypeVar("T")
 
 # Values of `Field.secret`. Commands, the console, errors, the audit log and `repr` hide them all,
 # unless asked for secrets. They differ in what the calls that list many targets or endpoints
@@ -1070,7 +1068,7 @@ def given(http: Any) -> dict[str, Any]:
     }
 
 
-def built_like(model: T, fields: Mapping[str, object]) -> T:
+def built_like[T](model: T, fields: Mapping[str, object]) -> T:
     """Returns a new dataclass or protobuf message of the same class as `model`, with these
     fields."""
     return type(model)(**fields)
@@ -1159,7 +1157,7 @@ def referring_texts(http: Any) -> list[str]:
     ]
 
 
-def with_texts(part: T, change: Callable[[str], str]) -> T:
+def with_texts[T](part: T, change: Callable[[str], str]) -> T:
     """Returns a dataclass part with each of `texts_of` changed."""
     old: Any = part
     values = {

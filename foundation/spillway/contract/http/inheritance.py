@@ -44,7 +44,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from spillway.contract.http.authentication import AUTHORIZATION, GRANTS, borrows_client, logins_of
 from spillway.contract.http.customers import (
@@ -75,14 +75,11 @@ from spillway.contract.limits import ENDPOINT_SUFFIXES
 from spillway.contract.policy import TABLE
 from spillway.contract.warehouse_needs import plain_values
 
-TargetT = TypeVar("TargetT", bound=TargetLike)
-EndpointT = TypeVar("EndpointT", bound=EndpointLike)
-PartT = TypeVar("PartT")  # a target, or a message nested in one such as its `batch`
 _URL_WITH_USER = re.compile(r"\w+://[^/?#:][^/?#]*@")  # as in "https://user:password@host"
 
 
 @dataclass(frozen=True, slots=True)
-class Effective(Generic[TargetT, EndpointT]):
+class Effective[TargetT: TargetLike, EndpointT: EndpointLike]:
     """The settings that apply to one tenant, and the pieces that they were merged from.
 
     The destination's target is narrowed twice, and then the endpoint is added:
@@ -116,7 +113,9 @@ class Effective(Generic[TargetT, EndpointT]):
     hold_reason: str
 
 
-def effective(target: TargetT, endpoint: EndpointT) -> Effective[TargetT, EndpointT]:
+def effective[TargetT: TargetLike, EndpointT: EndpointLike](
+    target: TargetT, endpoint: EndpointT
+) -> Effective[TargetT, EndpointT]:
     """Returns what applies to a tenant with an endpoint, at a destination with a target.
 
     Both must be dataclasses, or both protobuf messages. Calling it again with the result's
@@ -203,7 +202,9 @@ def _hold_reason(refused_parts: list[str], references: list[str], *, left_behind
     return ""
 
 
-def at_token_url(settings: Effective[TargetT, EndpointT]) -> Effective[TargetT, EndpointT]:
+def at_token_url[TargetT: TargetLike, EndpointT: EndpointLike](
+    settings: Effective[TargetT, EndpointT],
+) -> Effective[TargetT, EndpointT]:
     """Returns what applies to requests to the token URL of a tenant's own OAuth client.
 
     That is one more URL of the tenant, so the table applies to it. If the customer chose it, it
@@ -239,7 +240,7 @@ def _inheritable_groups(target: TargetLike, endpoint: EndpointLike) -> set[str]:
     return groups.difference(target.withhold_from_tenants)
 
 
-def _only_groups(part: PartT, allowed: Collection[str]) -> PartT:
+def _only_groups[PartT](part: PartT, allowed: Collection[str]) -> PartT:
     """Returns a target, or a message nested in one, with only the fields of the allowed groups.
 
     The other fields are removed, and not just left unsent. A dispatcher masks the secrets that it
@@ -263,7 +264,9 @@ def _only_groups(part: PartT, allowed: Collection[str]) -> PartT:
     return part if remaining == present else built_like(part, remaining)
 
 
-def _without_parts(endpoint: EndpointT, parts: Collection[str]) -> EndpointT:
+def _without_parts[EndpointT: EndpointLike](
+    endpoint: EndpointT, parts: Collection[str]
+) -> EndpointT:
     """Returns an endpoint without some parts, which are named as in `set_by_customer`."""
     fields = {name: value for name, value in given(endpoint).items() if name not in parts}
     fields["headers"] = {
@@ -278,7 +281,7 @@ def _without_parts(endpoint: EndpointT, parts: Collection[str]) -> EndpointT:
     return built_like(endpoint, fields)
 
 
-def _without_replaced(target: TargetT, endpoint: EndpointLike) -> TargetT:
+def _without_replaced[TargetT: TargetLike](target: TargetT, endpoint: EndpointLike) -> TargetT:
     """Returns a target without the certificates, authentication, headers and values for which an
     endpoint has its own."""
     replaced_fields = {TLS} if is_set(endpoint, TLS) else set()
@@ -328,7 +331,7 @@ def _authentication_headers(settings: HttpSettings) -> set[str]:
     return {AUTHORIZATION.lower(), *(login.header.lower() for login in logins_of(settings))}
 
 
-def _merged(target: TargetT, endpoint: EndpointLike) -> TargetT:
+def _merged[TargetT: TargetLike](target: TargetT, endpoint: EndpointLike) -> TargetT:
     """Returns a target with an endpoint's fields. Where both have a field, the endpoint's wins,
     except in the cases below."""
     fields, endpoint_fields = given(target), given(endpoint)
@@ -357,7 +360,7 @@ def _merged(target: TargetT, endpoint: EndpointLike) -> TargetT:
     return built_like(target, fields)
 
 
-def _merged_mapping(inherited: PartT, own: PartT) -> PartT:
+def _merged_mapping[PartT](inherited: PartT, own: PartT) -> PartT:
     """Returns a mapping with each expression that the tenant has, and otherwise the destination's.
 
     An event must pass both filters, because the destination's may keep out what its receiver must
@@ -389,7 +392,7 @@ def owner_name(policy: _Policy, tenant: str) -> str:
     return tenant.rpartition("#")[0] if is_additional else ""
 
 
-def under_owner(endpoint: EndpointT, owner: EndpointT) -> EndpointT:
+def under_owner[EndpointT: EndpointLike](endpoint: EndpointT, owner: EndpointT) -> EndpointT:
     """Returns an additional endpoint with the field rules that an operator has set for the tenant
     that owns it, and with that tenant's key for hashes. Otherwise a customer could escape the rules
     by adding an endpoint."""

@@ -63,7 +63,7 @@ def read_key(text: str) -> tuple[Key, str]:
         )
     except UnsupportedAlgorithm:
         key = None
-    except (ValueError, TypeError, InternalError):
+    except ValueError, TypeError, InternalError:
         raise ValueError(_DAMAGED) from None
 
     if isinstance(key, RSAPrivateKey):

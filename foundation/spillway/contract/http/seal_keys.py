@@ -126,7 +126,7 @@ class PrivateKeys:
                 return _SUITE.decrypt(
                     _decoded(found["ciphertext"]), self._keys[found["key"]], info=owner.place(path)
                 ).decode()
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             pass
         raise ValueError(
             f"{path} has sealed text that is damaged, or was copied from another place; set the "
@@ -155,7 +155,7 @@ def _keys_in(text: str) -> list[X25519PrivateKey]:
     for number, block in enumerate(blocks, 1):
         try:
             key = serialization.load_der_private_key(b64decode(block), password=None)
-        except (ValueError, TypeError, UnsupportedAlgorithm):
+        except ValueError, TypeError, UnsupportedAlgorithm:
             key = None
         if not isinstance(key, X25519PrivateKey):
             raise ValueError(

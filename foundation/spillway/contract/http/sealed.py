@@ -18,14 +18,13 @@ import hashlib
 import re
 from base64 import urlsafe_b64encode
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from spillway.contract.files import pem
 from spillway.contract.http.fields import FIELDS, PEM, URL, given, secrets_in
 from spillway.contract.http.secrets import SEALED, SEALED_PREFIX, has_values, used_in
 from spillway.contract.policy import TABLE, TEXTS, Field
 
-T = TypeVar("T")
 Change = Callable[[str, str], str]
 """Takes the path of a field, such as "http.headers", and one of its secrets. Returns what is to
 stand there."""
@@ -135,7 +134,7 @@ def signing_secret_id(secret: str) -> str:
     )
 
 
-def with_secrets(
+def with_secrets[T](
     http: T, change: Change, prefix: str = "http.", references: bool | None = None
 ) -> T:
     """Returns a target, an endpoint or a part of one (a dataclass or a protobuf message) with each

@@ -81,7 +81,7 @@ class Expression:
             self._hides_replay = self.reads.get("message", {}) is None and not selects(
                 tree.expr, "message", "replay"
             )
-        except (RuntimeError, DecodeError, RecursionError, TypeError):  # the last: not Unicode
+        except RuntimeError, DecodeError, RecursionError, TypeError:  # the last: not Unicode
             raise MappingError(_INVALID) from None
         self._program: Any = None if basic else self._new_program()
         self._to_convert = [name for name in self.reads if name not in _AS_GIVEN]

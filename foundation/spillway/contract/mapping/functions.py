@@ -23,7 +23,7 @@ _MILLISECOND = timedelta(milliseconds=1)
 def _decode(text: str) -> Any:
     try:
         return JSON.decode(JSON.text(text).encode())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise MappingError("json.decode got something other than JSON") from None
 
 

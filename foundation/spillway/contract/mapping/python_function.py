@@ -24,7 +24,7 @@ def function_of(root: Node, variables: Collection[str]) -> Function | None:
     try:
         source, table = translate(root, variables)
         module = compile(source, "<expression>", "exec", dont_inherit=True)
-    except (Untranslatable, SyntaxError, RecursionError, MemoryError):
+    except Untranslatable, SyntaxError, RecursionError, MemoryError:
         # Python reports blocks that nest too deep as any of the last three.
         return None
     (code,) = (constant for constant in module.co_consts if isinstance(constant, CodeType))

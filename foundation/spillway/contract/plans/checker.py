@@ -191,7 +191,7 @@ class Checker:
         rule = self._rule
         try:
             event = _decode(payload.removeprefix(BOM_UTF8))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return unchecked(rule, NOT_JSON)
         errors = self._errors(event, payload) if rule.schema else []
         if errors is None:

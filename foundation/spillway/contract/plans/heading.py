@@ -38,11 +38,11 @@ def heading_of(payload: bytes, *, with_details: bool) -> dict[str, Any]:
     version, and the name among its properties."""
     try:
         return _heading(payload, with_details)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         pass  # perhaps for a byte order mark or a lone UTF-16 surrogate, which msgspec refuses
     try:
         return _heading(without_half_pairs(payload.removeprefix(BOM_UTF8)), with_details)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {"event": name_of(payload)}  # it cannot be checked, but its name chooses the action
 
 

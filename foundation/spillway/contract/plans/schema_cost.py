@@ -103,7 +103,7 @@ def target_of(reference: Any, root: Any) -> Any:
         key = part.replace("~1", "/").replace("~0", "~")
         try:
             found = found[int(key) if isinstance(found, list) else key]
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             raise ValueError(f"$ref {reference[:100]!r} leads nowhere; define it") from None
         if isinstance(found, dict):
             _tidy(found)

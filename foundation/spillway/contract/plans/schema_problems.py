@@ -28,7 +28,7 @@ def problems_in(schema: Any) -> list[str]:
     try:
         metaschema = jsonschema_rs.validator_for({"$schema": draft, "$ref": draft}, offline=True)
         errors = list(islice(_innermost(metaschema.iter_errors(schema)), TEXTS_MAX))
-    except (ValueError, jsonschema_rs.ReferencingError):  # an unknown draft, or too many levels
+    except ValueError, jsonschema_rs.ReferencingError:  # an unknown draft, or too many levels
         return []
     return [invalid_schema_text(error) for error in errors if not _is_explained_or_allowed(error)]
 

@@ -18,7 +18,7 @@ import re
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from spillway.system.stores import clouds
 from spillway.system.stores.store import (
@@ -45,7 +45,6 @@ BEGINS_MAX = 3
 _URL = re.compile(r"(s3|gs|az)://([A-Za-z0-9][\w.-]*)(?:/([^?#]*))?", re.ASCII)
 # The pool is separate from asyncio's, so that a store that hangs holds up nothing else.
 _THREADS = ThreadPoolExecutor(REQUESTS_MAX, "store")
-_T = TypeVar("_T")
 
 
 class _Connection(NamedTuple):
@@ -138,10 +137,10 @@ class Bucket(Store):
     def _get(self, path: str, start: int, end: int | None) -> bytes:
         return self._request(path, "read", lambda client: _read_range(client, path, start, end))
 
-    def _request(self, path: str, verb: str, work: Callable[[Client], _T]) -> _T:
+    def _request[T](self, path: str, verb: str, work: Callable[[Client], T]) -> T:
         """Runs a request, and repeats it if the cause of its failure has been removed."""
 
-        def attempt() -> _T:
+        def attempt() -> T:
             return self._attempt(path, verb, None, lambda connection: work(connection.client))
 
         for _ in range(BEGINS_MAX - 1):
@@ -149,13 +148,13 @@ class Bucket(Store):
                 return attempt()
         return attempt()
 
-    def _attempt(
+    def _attempt[T](
         self,
         path: str,
         verb: str,
         connection: _Connection | None,
-        work: Callable[[_Connection], _T],
-    ) -> _T:
+        work: Callable[[_Connection], T],
+    ) -> T:
         """Runs a request once, on the given connection or else the present one. Translates its
         errors into StoreError. `verb` describes the request for their text."""
         reconnects = self._reconnects
@@ -291,5 +290,5 @@ def _read_range(client: Client, path: str, start: int, end: int | None) -> bytes
     return b""
 
 
-async def _in_thread(work: Callable[..., _T], *arguments: Any) -> _T:
+async def _in_thread[T](work: Callable[..., T], *arguments: Any) -> T:
     return await asyncio.get_running_loop().run_in_executor(_THREADS, work, *arguments)

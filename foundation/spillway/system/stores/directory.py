@@ -16,7 +16,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 from spillway.system.durable import sync_folder
 from spillway.system.stores.store import (
@@ -32,7 +31,6 @@ from spillway.system.stores.store import (
 UNFINISHED = ".unfinished"
 # A file there that has not changed for so long was left by a writer that was killed.
 ABANDONED_SECONDS = 3600
-_T = TypeVar("_T")
 
 
 class Directory(Store):
@@ -52,7 +50,7 @@ class Directory(Store):
                     size = os.fstat(opened.fileno()).st_size
                     opened.seek(min(start, size))
                     return opened.read(max(0, (size if end is None else min(end, size)) - start))
-            except (FileNotFoundError, IsADirectoryError):
+            except FileNotFoundError, IsADirectoryError:
                 raise Missing(f"{self.where(path)} does not exist") from None
 
         return await self._in_thread(checked_path(path), "read", read)
@@ -83,7 +81,7 @@ class Directory(Store):
 
         await self._in_thread(checked_path(path), "deleted", remove)
 
-    async def _in_thread(self, path: str, verb: str, work: Callable[[Path], _T]) -> _T:
+    async def _in_thread[T](self, path: str, verb: str, work: Callable[[Path], T]) -> T:
         try:
             return await asyncio.to_thread(work, self._root / path)
         except OSError as error:

@@ -79,7 +79,7 @@ class NonBlockingHandler(logging.StreamHandler[TextIO]):
         self._torn = False  # only a part of the last line was written
         try:
             self._file = stream.fileno()
-        except (OSError, ValueError):  # not a file
+        except OSError, ValueError:  # not a file
             self._file = -1
         self._poller = select.poll()
         if self._file >= 0:

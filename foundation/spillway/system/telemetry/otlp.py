@@ -163,7 +163,7 @@ class SpanSender:
                 ]
                 try:
                     self._send(span_wire.request(self._envelope, spans))
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     self.lost += len(spans)
                     self._context = None  # the files may have been renewed
 

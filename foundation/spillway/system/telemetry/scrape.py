@@ -82,7 +82,7 @@ class PageServer:
             try:
                 async with asyncio.timeout(HEAD_SECONDS):
                     head = await reader.readuntil(b"\r\n\r\n")
-            except (TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
+            except TimeoutError, asyncio.IncompleteReadError, asyncio.LimitOverrunError:
                 await self._respond(
                     writer,
                     Answer(
@@ -102,7 +102,7 @@ class PageServer:
                 await self._handle(head, writer)
             finally:
                 self._responding -= 1
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass  # the client hung up, or does not read
         except Exception:
             log.exception("a request failed")

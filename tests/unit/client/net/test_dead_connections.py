@@ -32,7 +32,7 @@ class Front:
         self._open |= {writer, back}
         try:
             await asyncio.gather(self._pass(reader, back), self._pass(there, writer))
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass  # the test is over
         finally:
             writer.close()

@@ -592,7 +592,7 @@ class Snapshots:
 
     async def export(
         self, group: int, peer: str, position: Position | None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """See SnapshotStore."""
         for index, term, command in self.machine.seen[:]:
             yield b"%d %d " % (index, term) + command

@@ -83,7 +83,7 @@ class Receiver:
                 else:
                     await self.answer(connection, request, writer)
                 request += 1
-        except (ConnectionError, asyncio.IncompleteReadError):
+        except ConnectionError, asyncio.IncompleteReadError:
             pass
         finally:
             self.open -= 1

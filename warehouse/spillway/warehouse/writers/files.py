@@ -18,7 +18,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from obstore.exceptions import PreconditionError
 from obstore.store import LocalStore, S3Store
@@ -44,8 +44,6 @@ _PUBLIC_ENDPOINT = re.compile(r"https://[0-9a-f]{32}(\.eu)?\.r2\.cloudflarestora
 _REGION = re.compile(r"auto|[a-z]{2,4}(-[a-z]+)+-?\d+")
 
 
-T = TypeVar("T")
-U = TypeVar("U")
 _CHANGED = "it was changed during the erasure"
 
 
@@ -73,7 +71,7 @@ class Files:
     def __init__(self, store: LocalStore | S3Store) -> None:
         self._store = store
 
-    def for_each(self, work: Callable[[T], U], items: Sequence[T]) -> list[U]:
+    def for_each[T, U](self, work: Callable[[T], U], items: Sequence[T]) -> list[U]:
         """Calls `work` for each item, in threads, so that their requests wait together."""
         if len(items) <= 2:
             return [work(item) for item in items]

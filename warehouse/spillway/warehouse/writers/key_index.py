@@ -83,7 +83,7 @@ class KeyIndex:
         try:
             _, content = self._files.fetch(f"{self._folder}/{start}", PART_BYTES_MAX)
             return msgspec.msgpack.decode(content, type=Part)
-        except (FileNotFoundError, Unreadable, msgspec.DecodeError, UnicodeDecodeError):
+        except FileNotFoundError, Unreadable, msgspec.DecodeError, UnicodeDecodeError:
             return {}
 
     def write(self, start: str, part: Part) -> None:

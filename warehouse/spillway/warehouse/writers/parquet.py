@@ -167,7 +167,7 @@ class ParquetWriter:
         self._number += 1
         try:
             self._files.create(_record_path(self._number), msgspec.json.encode(record))
-        except (AlreadyExistsError, FileExistsError):
+        except AlreadyExistsError, FileExistsError:
             raise Busy from None
         # The number may have been free only because a later commit has removed its record.
         records = self._numbered(COMMITS)

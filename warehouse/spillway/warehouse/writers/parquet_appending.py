@@ -58,7 +58,7 @@ def appended(old: bytes, new: bytes) -> Appended | None:
     data, tail = new[len(_MAGIC) : data_end], added.rest()
     try:
         old_rows, old_count, old_groups, gap_start = _parse_old_file(old, head, tail)
-    except (ValueError, IndexError, RecursionError, struct.error):
+    except ValueError, IndexError, RecursionError, struct.error:
         return None
     rows, count = rows + old_rows, count + old_count
 

@@ -321,10 +321,10 @@ class ParquetEraser:
                     digests.update(found)
                     if "" in self._erasures or not self._erasures.keys().isdisjoint(found):
                         times = times_in(batch[ACCEPTED_AT])
-                        if any(map(partial(is_erased, self._erasures), found, times)):
+                        if any(map(partial(is_erased, self._erasures), found, times, strict=False)):
                             return None
                 return key_index.packed(digests)
-        except (FileNotFoundError, Unreadable):
+        except FileNotFoundError, Unreadable:
             return None
 
     def _in_copy(self, folder: str, file: File, is_managed: bool) -> _Outcome:

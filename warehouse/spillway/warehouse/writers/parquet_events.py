@@ -165,7 +165,7 @@ class EventTables:
             if rows is None or len(rows.content) > bytes_max:
                 return None
             keys = appended(self._files.fetch(keys_path(path), 2 * bytes_max)[1], new.keys)
-        except (FileNotFoundError, Unreadable):
+        except FileNotFoundError, Unreadable:
             return None
         return Encoded(rows.content, keys.content) if keys and keys.rows == rows.rows else None
 

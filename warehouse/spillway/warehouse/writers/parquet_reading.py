@@ -29,7 +29,7 @@ def decoding() -> Iterator[None]:
     """Raises Unreadable for whatever a file makes the decoder raise."""
     try:
         yield
-    except (Unreadable, MemoryError, KeyboardInterrupt, SystemExit):
+    except Unreadable, MemoryError, KeyboardInterrupt, SystemExit:
         raise
     except BaseException:  # arro3 raises plain exceptions, and a BaseException if it panics
         raise Unreadable("it is damaged, or no Parquet file of these tables") from None

@@ -89,7 +89,7 @@ class Rewriter:
             self._child = self._child or Child(__name__, niceness=0, urgent=True)
             try:
                 rewritten = thread.submit(asyncio.run, _ask(self._child, content, job)).result()
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 self.close()
                 raise Unreadable("it is damaged, or needs too much memory or time") from None
         if rewritten.error:

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from aiohttp import web
@@ -52,7 +52,6 @@ from spillway.web.guards.parse_time import CpuCharge
 from spillway.web.guards.requests import token_of
 from spillway.web.nodes import Nodes
 
-T = TypeVar("T")
 KEYS_MAX = 300  # more than a destination has fields, headers, values and secrets
 TEXT_CHARACTERS_MAX = 64 << 10  # far more than a node takes
 # A node's verdict has no attribute for the invalid field, but its message begins with "field: ".
@@ -303,7 +302,7 @@ class Forms:
             self._on_change(token)
 
 
-def _decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+def _decoded[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     check_complexity(body, b":", FIELDS_MAX)
     return decoded(body, decoder)
 

@@ -18,7 +18,7 @@ from base64 import b64encode
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf import json_format
@@ -53,8 +53,6 @@ _INT64_TYPES = (FieldDescriptor.CPPTYPE_INT64, FieldDescriptor.CPPTYPE_UINT64)
 _SECONDS = re.compile(r"[0-9]{1,12}\.[0-9]{1,9}s")  # as protobuf writes a duration with nanoseconds
 _ANY = msgspec.json.Decoder()
 
-T = TypeVar("T")
-
 
 def check_complexity(body: bytes, punctuation: bytes, count_max: int) -> None:
     """Raises Refusal if a body has more than `count_max` of the characters in `punctuation`.
@@ -68,7 +66,7 @@ def check_complexity(body: bytes, punctuation: bytes, count_max: int) -> None:
         )
 
 
-def decoded(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+def decoded[T](body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
     """Decodes a JSON body. An empty one counts as {}. Raises Refusal."""
     try:
         if not body.isascii():
@@ -141,7 +139,7 @@ def _set_repeated(message: Any, field: FieldDescriptor, value: Any, path: str) -
 def _set_scalar(message: Any, field: FieldDescriptor, value: Any, path: str, expected: str) -> None:
     try:
         json_format.ParseDict({field.name: value}, message)
-    except (json_format.ParseError, OverflowError):
+    except json_format.ParseError, OverflowError:
         raise invalid(path, f"must be {expected}") from None
 
 

@@ -95,7 +95,7 @@ class LiveEvents:
         except ChildEnded as end:
             log.warning("the process that checks live events exited with code %d", end.code)
             return False, []
-        except (Refusal, ChildBusy, NoChild, TimeoutError):
+        except Refusal, ChildBusy, NoChild, TimeoutError:
             return False, []
         finally:
             lock.requests -= 1

@@ -131,7 +131,7 @@ async def _receive(request: web.Request, reserve: Callable[[int], None]) -> byte
             f"stalled for {STALL_SECONDS:g} s, or did not arrive within {BODY_SECONDS:g} s",
             "body",
         ) from None
-    except (web.RequestPayloadError, HttpProcessingError):
+    except web.RequestPayloadError, HttpProcessingError:
         raise invalid("body", "is cut off") from None
     return bytes(body)
 

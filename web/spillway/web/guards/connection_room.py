@@ -11,7 +11,6 @@ This module does no I/O.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from typing import Generic, TypeVar
 
 from spillway.web.errors import Refusal
 
@@ -21,10 +20,8 @@ CONNECTIONS_MAX = 65_536
 # being closed.
 FILES_RESERVED = 256
 
-C = TypeVar("C")
 
-
-class ConnectionRoom(Generic[C]):
+class ConnectionRoom[C]:
     """Knows of each connection whether it serves a customer, or has done so."""
 
     def __init__(self, files_max: int) -> None:

@@ -167,7 +167,7 @@ def _text_at(value: bytes | msgspec.Raw, fields: Fields | None, path: str) -> st
         return (
             _text_at(fields[step], fields_of(fields[step]), rest) if rest else text_in(fields, step)
         )
-    except (ValueError, LookupError, RecursionError):
+    except ValueError, LookupError, RecursionError:
         return ""
 
 

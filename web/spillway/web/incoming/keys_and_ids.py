@@ -23,7 +23,7 @@ def fields_of(value: bytes | msgspec.Raw) -> Fields | None:
     """Returns the fields of a JSON object, or None for any other value."""
     try:
         return OBJECT.decode(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -56,7 +56,7 @@ class Telemetry:
             status = response.status
             meter.rejected += int(response.headers.get(REJECTED_HEADER, 0))
             return response
-        except (asyncio.CancelledError, ConnectionError):
+        except asyncio.CancelledError, ConnectionError:
             status = HUNG_UP
             raise
         finally:

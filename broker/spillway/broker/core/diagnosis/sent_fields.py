@@ -128,7 +128,7 @@ def _with_event(sample: Sample, payload: bytes) -> Sample:
     outline: Outline = msgspec.json.decode(sample.outline)
     try:
         add_keys(outline, exact_json.decode(payload))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return sample  # field rules find no field in it, either
     encoded = msgspec.json.encode(outline)
     if len(encoded) > OUTLINE_BYTES_MAX:

@@ -389,7 +389,7 @@ def _advice_if_newer(entry: bytes) -> str:
     kind."""
     try:
         kinds = {command.kind for command in _decode_kinds(entry)} - {*_KINDS}
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return ""
     return (
         f". It has a command of kind {max(kinds)}, and this version knows up to "

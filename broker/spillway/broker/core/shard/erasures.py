@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import TypeVar
 
 from spillway.broker.core import erasure, rows
 from spillway.broker.core.erasure import (
@@ -60,7 +59,6 @@ _INHERITED = Mark(
     counts=erasure.no_counts(),
 )
 
-Row = TypeVar("Row", ErasureRecord, Mark, DeletedDestination)
 _KINDS: dict[bytes, type[ErasureRecord | Mark | DeletedDestination]] = {
     rows.MARK: Mark,
     rows.FINISHED: ErasureRecord,
@@ -430,7 +428,9 @@ class Erasures(StoredPart):
             self.rows.put(rows.LAPSES + row.until_ms.to_bytes(8, "big") + key, PRESENT)
             self.lapse_ms = min(self.lapse_ms or row.until_ms, row.until_ms)
 
-    def _get(self, kind: type[Row], key: bytes) -> Row | None:
+    def _get[Row: (ErasureRecord, Mark, DeletedDestination)](
+        self, kind: type[Row], key: bytes
+    ) -> Row | None:
         value = self.rows.get(key)
         return rows.decode_row(kind, value) if value else None
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, nullcontext
-from typing import Generic, TypeVar
 
 from spillway.broker.runtime.cpu.admission import SCANS, Admission
 from spillway.primitives.chunks import chunks
@@ -22,8 +21,6 @@ SCAN_PAGE = 64  # rows that a scan reads at a time: about a millisecond
 REST_SECONDS_MAX = 0.1
 # A loop over `SpareTime.sliced` runs for this long before it lets other tasks run.
 SLICE_SECONDS = 0.002
-
-_Item = TypeVar("_Item")
 
 
 class SpareTime:
@@ -58,7 +55,7 @@ class SpareTime:
                     return
                 await asyncio.sleep(0)
 
-    def sliced(self, items: Iterable[_Item]) -> AsyncIterator[_Item]:
+    def sliced[Item](self, items: Iterable[Item]) -> AsyncIterator[Item]:
         """Returns the items for an `async for` that lets other tasks run every SLICE_SECONDS. Pass
         a copy of a collection that may change.
 
@@ -67,9 +64,9 @@ class SpareTime:
         `page`."""
         return _Sliced(iter(items), self._clock)
 
-    async def select(
-        self, items: Iterable[_Item], wanted: Callable[[_Item], object]
-    ) -> list[_Item]:
+    async def select[Item](
+        self, items: Iterable[Item], wanted: Callable[[Item], object]
+    ) -> list[Item]:
         """Returns the items that pass a quick test, and lets other tasks run meanwhile. It makes
         its own copy of the collection."""
         return [
@@ -103,19 +100,19 @@ class SpareTime:
                 await asyncio.sleep(min(REST_SECONDS_MAX, admission.rest_after(seconds)))
 
 
-class _Sliced(Generic[_Item]):
+class _Sliced[Item]:
     """The iterator of `SpareTime.sliced`. An asynchronous generator would need a task to close it
     whenever a loop is left early."""
 
-    def __init__(self, items: Iterator[_Item], clock: Callable[[], float]) -> None:
+    def __init__(self, items: Iterator[Item], clock: Callable[[], float]) -> None:
         self._items = items
         self._clock = clock
         self._pause_at = clock() + SLICE_SECONDS
 
-    def __aiter__(self) -> _Sliced[_Item]:
+    def __aiter__(self) -> _Sliced[Item]:
         return self
 
-    async def __anext__(self) -> _Item:
+    async def __anext__(self) -> Item:
         if self._clock() >= self._pause_at:
             await asyncio.sleep(0)
             self._pause_at = self._clock() + SLICE_SECONDS

@@ -135,7 +135,7 @@ class IncidentWatch:
                 request, timeout=ASK_SECONDS
             )
             return response
-        except (BrokerError, grpc.aio.AioRpcError):
+        except BrokerError, grpc.aio.AioRpcError:
             return None
 
     async def asked(self, request: pb.GetStandingsRequest) -> pb.GetStandingsResponse:

@@ -214,7 +214,7 @@ class TenantWatch:
                 request, timeout=ASK_SECONDS
             )
             return response
-        except (BrokerError, grpc.aio.AioRpcError, asyncio.CancelledError):
+        except BrokerError, grpc.aio.AioRpcError, asyncio.CancelledError:
             raise_own_cancellation()
             return None
 
@@ -422,7 +422,7 @@ class TenantWatch:
         self._context.wake(shard.number)
         try:
             await asyncio.wait_for(stored, STORE_SECONDS)
-        except (BrokerError, TimeoutError):
+        except BrokerError, TimeoutError:
             return
         for put in puts:
             watched = self._watched[put.subject]

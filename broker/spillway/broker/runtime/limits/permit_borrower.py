@@ -290,7 +290,7 @@ class PermitBorrower:
             response: BorrowResponse = await self._links.to(process).share.Borrow(
                 call, timeout=CALL_SECONDS
             )
-        except (grpc.aio.AioRpcError, Unavailable):
+        except grpc.aio.AioRpcError, Unavailable:
             return None
         return response
 

@@ -257,7 +257,7 @@ class ReportTree:
             is_taken = not response.out_of_step
             if not is_taken:
                 self._news.set()  # the receiver has nothing from here until the whole list comes
-        except (grpc.aio.AioRpcError, Unavailable):
+        except grpc.aio.AioRpcError, Unavailable:
             pass
         finally:
             sender.end(is_taken=is_taken)

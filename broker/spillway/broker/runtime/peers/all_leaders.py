@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from enum import Enum, auto
-from typing import TypeVar
 
 import grpc
 from spillway.broker.errors import Unavailable
@@ -21,8 +20,7 @@ from spillway.primitives.cancelling import raise_own_cancellation
 # elections.
 RETRY_SECONDS, RETRY_SECONDS_MAX = 0.2, 20.0
 
-Part = TypeVar("Part")
-Ask = Callable[[str, list[int]], Awaitable[Part]]
+type Ask[Part] = Callable[[str, list[int]], Awaitable[Part]]
 """Returns the response of a process, this one or another, for some shards that it leads."""
 
 
@@ -40,7 +38,7 @@ class RequiredShards(Enum):
     """Like ALL, but shards that fail are asked again for up to RETRY_SECONDS_MAX."""
 
 
-async def ask_leaders(
+async def ask_leaders[Part](
     leaders: Leaders,
     shards: Iterable[int],
     ask: Ask[Part],
@@ -115,7 +113,9 @@ async def ask_leaders(
     return parts, missing
 
 
-async def insist(attempt: Callable[[], Awaitable[Part]], seconds: float | None = None) -> Part:
+async def insist[Part](
+    attempt: Callable[[], Awaitable[Part]], seconds: float | None = None
+) -> Part:
     """Calls `attempt`, and calls it again while it fails because leaders change, for `seconds` or
     RETRY_SECONDS_MAX. Raises its last error, at once if that is not UNAVAILABLE."""
     deadline = asyncio.get_running_loop().time() + (seconds or RETRY_SECONDS_MAX)
@@ -128,7 +128,7 @@ async def insist(attempt: Callable[[], Awaitable[Part]], seconds: float | None =
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def response_of(process: str, call: Awaitable[Part]) -> Part:
+async def response_of[Part](process: str, call: Awaitable[Part]) -> Part:
     """Waits for a call to another process. Raises its error, or Unavailable if the link
     closes."""
     try:

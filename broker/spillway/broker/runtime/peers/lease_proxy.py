@@ -377,7 +377,7 @@ class LeaseProxy:
                 while (frame := await call.read()) is not grpc.aio.EOF:
                     self._pass_on(peer, frame)
                     backoff.reset()
-            except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
+            except grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError:
                 pass
             except asyncio.CancelledError:
                 raise_own_cancellation()

@@ -31,7 +31,7 @@ from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.replica.shards import Shards
 from spillway.broker.runtime.requests.calls import Call, RecordBatch, ReleaseCall
 from spillway.peer.v1.queue_view_pb2 import AckScope, ProduceRecordView, ProduceRequestView
-from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ItemError
+from spillway.v1.message_pb2 import ERROR_CODE_UNAVAILABLE, ErrorCode, ItemError
 from spillway.v1.queue_service_pb2 import (
     LANE_BULK,
     OUTCOME_RELEASE,
@@ -193,7 +193,7 @@ class Reroute:
             call = taken if isinstance(taken, Call) else await taken
             await call.done
             errors = [
-                ItemError(index=i, code=code, field=field, description=text)
+                ItemError(index=i, code=ErrorCode.ValueType(code), field=field, description=text)
                 for i, code, field, text in sorted(call.errors)
             ]
             records.responded(

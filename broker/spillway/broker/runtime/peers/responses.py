@@ -8,20 +8,18 @@ ends the stream and treats its requests as lost.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from google.protobuf.message import DecodeError, Message
 from spillway.cluster.errors import WireInvalid
 from spillway.v1.message_pb2 import ItemError
-
-Response = TypeVar("Response", bound=Message)
 
 # As the `field` of an ItemError between nodes, this says that the receiver does not lead the shard,
 # and that the item may safely be sent again.
 NOT_LEADER: Final = "leader"
 
 
-def parsed(kind: type[Response], data: bytes) -> Response:
+def parsed[Response: Message](kind: type[Response], data: bytes) -> Response:
     """Returns what another node sent. Raises WireInvalid."""
     try:
         return kind.FromString(data)

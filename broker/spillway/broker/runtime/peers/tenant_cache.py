@@ -157,7 +157,9 @@ class _LeasedCache(_ShardCache):
         find them."""
         for subject in list(self.rows if shard_response.all_changed else shard_response.changed):
             self.rows.pop(Subject(subject), None)
-        self.rows.most = self._bytes_max + sum(map(_row_bytes, subjects, shard_response.rows))
+        self.rows.most = self._bytes_max + sum(
+            map(_row_bytes, subjects, shard_response.rows, strict=False)
+        )
         for subject, row in zip(subjects, shard_response.rows, strict=True):
             self.rows.put(subject, row)
         self.revision = shard_response.revision
@@ -449,7 +451,7 @@ class TenantCache(SettingsSource):
         due = {
             leader: caches
             for leader, caches in led.items()
-            if any(map(self._is_due, caches, caches.values()))
+            if any(map(self._is_due, caches, caches.values(), strict=False))
         }
         for caches in due.values():
             for cache in caches.values():
@@ -529,7 +531,7 @@ class TenantCache(SettingsSource):
                         followed.confirmed_at = asked_at
                         self._learn(followed, asked[shard_response.shard], shard_response)
                     del asked[shard_response.shard]
-        except (grpc.aio.AioRpcError, Unavailable):
+        except grpc.aio.AioRpcError, Unavailable:
             pass
         except CorruptEntry as error:
             log.error("tenant settings from node %s cannot be read: %s", leader, error)

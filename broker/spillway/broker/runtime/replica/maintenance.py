@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.broker.core import entry as e
 from spillway.broker.core.entry import HeadAction, HeadsEntry, Trim
@@ -45,9 +45,6 @@ REDRIVE_BYTES_MAX = 1 << 20
 DEAD_PURGES_PER_ENTRY_MAX = 512
 # The scan for expired messages opens at most this many queues of a shard in a second.
 SWEEP_QUEUES_MAX = 512
-
-Request = TypeVar("Request")
-Result = TypeVar("Result")
 
 
 class _EntryWaiters:
@@ -220,7 +217,7 @@ class PendingMaintenance(EntrySource):
         taken, self._new_dead_bytes = self._new_dead_bytes, {}
         return taken
 
-    def _submit(
+    def _submit[Request, Result](
         self, waiting: list[tuple[Request, asyncio.Future[Result]]], request: Request
     ) -> asyncio.Future[Result]:
         future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()

@@ -145,7 +145,7 @@ class AttemptHandlers:
     async def _pass_on(self, leader: str, request: pb.RecordAttemptsRequest) -> None:
         try:
             await self._shards.at(leader, "RecordAttempts", request, timeout=PASS_ON_SECONDS)
-        except (Unavailable, grpc.aio.AioRpcError):
+        except Unavailable, grpc.aio.AioRpcError:
             log_dropped(violations_in(request.tenants), f"{leader} did not confirm them")
 
     async def ListAttempts(

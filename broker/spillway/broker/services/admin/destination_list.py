@@ -14,7 +14,7 @@ import re
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.broker.core.access import READ
 from spillway.broker.core.queue import Counters
@@ -43,7 +43,6 @@ RANKED = PAGE_MAX
 AGES_SECONDS = 1.0
 # A destination counts as in trouble for this long after a route has skipped a copy for it.
 SKIPS_MS = 3_600_000
-_Name = TypeVar("_Name", bound=str | bytes)
 _TOTALS = ("messages", "message_bytes", "dead_letters", "enqueued_total", "acked_total")
 
 
@@ -138,11 +137,11 @@ class DestinationList:
             else await self._shards.spare_time.select(names, visible)
         )
 
-    async def _highest(
-        self, size: int, names: Iterable[_Name], ranks: dict[_Name, float]
-    ) -> list[_Name]:
+    async def _highest[Name: str | bytes](
+        self, size: int, names: Iterable[Name], ranks: dict[Name, float]
+    ) -> list[Name]:
         """Returns the `size` names with the highest ranks, the highest first."""
-        first: FirstKeys[tuple[float, _Name]] = FirstKeys(size)
+        first: FirstKeys[tuple[float, Name]] = FirstKeys(size)
         async for chunk in self._shards.sliced(chunks(names)):
             for key in filter(first.has_room, [(-ranks.get(name, 0.0), name) for name in chunk]):
                 first.add(key)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import DecodeError
 from msgspec.structs import replace
@@ -55,8 +55,6 @@ from spillway.v1 import erasure_pb2 as pb
 PENDING_MAX = 100_000
 # No real cursor is longer, even if a scan is half done in each of 1,024 shards.
 CURSOR_CHARACTERS_MAX = 1 << 20
-
-R = TypeVar("R", pb.EraseRequest, pb.GetErasuresRequest, pb.LiftSuppressionsRequest)
 
 
 class ErasureHandlers:
@@ -260,7 +258,7 @@ class ErasureHandlers:
             self._meta.require(features.CUSTOMER_ERASURES, "by_customer: ")
         return await covered_tenants(request, self._sources)
 
-    async def _in_each(
+    async def _in_each[R: (pb.EraseRequest, pb.GetErasuresRequest, pb.LiftSuppressionsRequest)](
         self, tenants: list[str], request: R, call: Callable[[R], Awaitable[list[pb.Erasure]]]
     ) -> list[pb.Erasure]:
         """Makes a call for each tenant, and names the stores that lack each erasure. The client's

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 from spillway.broker.core.directory import Destination
@@ -41,8 +41,7 @@ from spillway.v1.erasure_pb2 import GetErasuresRequest, GetErasuresResponse
 from spillway.v1.plans_pb2 import GetPlanRequest
 from spillway.v1.usage_pb2 import GetUsageRequest, GetUsageResponse
 
-T = TypeVar("T")
-Handler = Callable[[Any, Any], Awaitable[T]]
+type Handler[T] = Callable[[Any, Any], Awaitable[T]]
 
 
 class SourceLimits:
@@ -198,7 +197,7 @@ def _limits_of(destination: Destination, tenant: str, settings: TenantSettings) 
     )
 
 
-async def _as_node(handler: Handler[T], request: Any, context: Any) -> T:
+async def _as_node[T](handler: Handler[T], request: Any, context: Any) -> T:
     """Calls a handler with all permissions, because the caller's may not cover every destination.
     The call has its own task, so neither they nor its facts for the audit log reach the caller."""
 

@@ -170,7 +170,7 @@ class TenantWriter:
                         shard, wanted, validate_only=False, subscriptions=on_route
                     )
                 )
-            await self._store.in_slices(map(describe, positions, rows))
+            await self._store.in_slices(map(describe, positions, rows, strict=False))
 
         async def there(leader: str, positions: list[int]) -> None:
             tenants = [items[i].given for i in positions]
@@ -256,6 +256,6 @@ class TenantWriter:
             ):
                 checks.setdefault(check.digest, check)
 
-        await self._store.in_slices(map(add, items, rows))
+        await self._store.in_slices(map(add, items, rows, strict=False))
         for check in checks.values():
             await self._mappings.run(check)

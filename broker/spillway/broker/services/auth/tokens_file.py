@@ -202,6 +202,6 @@ def _stamps(paths: Iterable[Path]) -> list[object]:
     for path in paths:
         try:
             stamps.append(stamp_of(path))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             stamps.append(None)
     return stamps

@@ -159,7 +159,7 @@ class Explainer:
         try:
             async with asyncio.timeout(SYNCS_SECONDS):
                 add_syncs(response, (await self._list_attempts(asked, None)).attempts)
-        except (Unavailable, TimeoutError, grpc.aio.AioRpcError):
+        except Unavailable, TimeoutError, grpc.aio.AioRpcError:
             response.sentence += " The shard that stores its last syncs does not respond."
 
     async def _resource_problems(self) -> list[Problem]:

@@ -231,7 +231,7 @@ class Histories:
                 metadata=((DELETED, str(deleted_ms)),),
                 wait_for_ready=self._links.in_touch(process),
             )
-        except (grpc.aio.AioRpcError, Unavailable):
+        except grpc.aio.AioRpcError, Unavailable:
             return None
         return part
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 from zlib import crc32
 
 import msgspec
@@ -46,7 +46,6 @@ PROCESSES_MAX = 4096
 Positions = Annotated[dict[Number, Number], msgspec.Meta(max_length=PROCESSES_MAX)]
 """A viewer's position at each process, by a hash of the process's id, which customers must not
 see."""
-Content = TypeVar("Content")
 
 
 class Gathered(NamedTuple):
@@ -79,11 +78,11 @@ def encode_cursor(content: object) -> str:
     return token(msgspec.msgpack.encode(content))
 
 
-def decode_cursor(kind: type[Content], text: str) -> Content:
+def decode_cursor[Content](kind: type[Content], text: str) -> Content:
     """Returns what `encode_cursor` was given. Raises RequestError."""
     try:
         return msgspec.msgpack.decode(token_bytes(text), type=kind)
-    except (RequestError, msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except RequestError, msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         raise RequestError(
             "cursor", "was not issued by this service; start with an empty cursor"
         ) from None

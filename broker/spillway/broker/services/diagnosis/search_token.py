@@ -11,7 +11,7 @@ All of these are encoded as arrays, so the order of their fields must not change
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from spillway.broker.core.bounds import Name, Number
@@ -119,19 +119,16 @@ class Report(msgspec.Struct, array_like=True):
     truncated: bool = False  # see `UserSweep`
 
 
-_Kind = TypeVar("_Kind", Cursor, Order, Report)
-
-
 def encode_token(content: Cursor | Order | Report) -> str:
     """Encodes something as the text of a page token."""
     return token(msgspec.msgpack.encode(content))
 
 
-def decode_token(kind: type[_Kind], text: str) -> _Kind:
+def decode_token[Kind: (Cursor, Order, Report)](kind: type[Kind], text: str) -> Kind:
     """Returns what `encode_token` was given. Raises RequestError."""
     try:
         return msgspec.msgpack.decode(token_bytes(text), type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise no_token() from None
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from spillway.broker.core.directory import Destination, Route, destination
@@ -29,8 +29,6 @@ INDEX = "spillway-meta-index"
 # A call waits at most this long for this process to reach that index, and then goes on without it.
 BEHIND_SECONDS = 1.0
 BEHIND_POLL_SECONDS = 0.01
-
-Response = TypeVar("Response")
 
 
 class MetaLeader:
@@ -69,7 +67,7 @@ class MetaLeader:
         leader = await self._leaders.find_meta()
         return None if leader == self._leaders.own else self._links.to(leader).admin
 
-    async def forward(
+    async def forward[Response](
         self,
         request: Any,
         kind: type[Response],

@@ -13,7 +13,7 @@ from bisect import insort
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.cpu.spare_time import SpareTime
@@ -27,10 +27,6 @@ PAGE_BYTES_MAX = 2 << 20
 
 class _Sized(Protocol):
     def ByteSize(self) -> int: ...
-
-
-_Key = TypeVar("_Key")
-_Message = TypeVar("_Message", bound=_Sized)
 
 
 def page_size(size: int) -> int:
@@ -57,7 +53,7 @@ def token_bytes(text: str) -> bytes:
     """Returns the bytes that a page token stands for; b"" for none. Raises RequestError."""
     try:
         return base64.b64decode(text.encode(), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise no_token() from None
 
 
@@ -85,30 +81,30 @@ def token_place(layout: str, text: str) -> tuple[Any, ...]:
     return *struct.unpack_from(layout, raw), raw[size:]
 
 
-class FirstKeys(Generic[_Key]):
+class FirstKeys[Key]:
     """Keeps the lowest of the keys that it is given, so that a scan needs no more memory than the
     page that it returns."""
 
     def __init__(self, size: int) -> None:
-        self.sorted: list[_Key] = []
+        self.sorted: list[Key] = []
         self._size = size
 
     def has_room(self, key: Any) -> bool:
         """Returns whether a key would be kept."""
         return len(self.sorted) < self._size or key < self.sorted[-1]
 
-    def add(self, key: Any) -> _Key | None:
+    def add(self, key: Any) -> Key | None:
         """Adds a key. Returns the one that no longer fits, which may be this one."""
-        insort(self.sorted, key)
+        insort(self.sorted, key)  # type: ignore[type-var]
         return self.sorted.pop() if len(self.sorted) > self._size else None
 
 
-async def take_page(
-    spare_time: SpareTime, keys: Sequence[_Key], size: int, make: Callable[[_Key], _Message]
-) -> tuple[list[_Message], bool]:
+async def take_page[Key, Message: _Sized](
+    spare_time: SpareTime, keys: Sequence[Key], size: int, make: Callable[[Key], Message]
+) -> tuple[list[Message], bool]:
     """Returns the first entries of a sorted list, and whether there are more. A page has at most
     `size` entries and about PAGE_BYTES_MAX."""
-    page: list[_Message] = []
+    page: list[Message] = []
     bytes_left = PAGE_BYTES_MAX
     async for key in spare_time.sliced(keys[:size]):
         if bytes_left <= 0:

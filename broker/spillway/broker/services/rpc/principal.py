@@ -234,7 +234,7 @@ class AdminFile:
             if stamp == self._stamp:
                 return False
             text = token_in(self._path)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             stamp = None
             text = ""
         digest = digest_of(text) if text else None

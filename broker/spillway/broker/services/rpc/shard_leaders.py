@@ -19,7 +19,7 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, aclosing, suppress
 from copy import deepcopy
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from spillway.broker.core.queue_names import encode_destination
 from spillway.broker.errors import Unavailable
@@ -45,8 +45,7 @@ LONG_CALL_SECONDS = 3600.0  # a purge of a million queues takes its time
 # A handler's name without this suffix is the gRPC method that reaches it in another process.
 HERE = "Here"
 
-Part = TypeVar("Part")
-Here = Callable[[Any, LocalShards], Awaitable[Part]]
+type Here[Part] = Callable[[Any, LocalShards], Awaitable[Part]]
 
 
 class ShardLeaders:
@@ -147,7 +146,7 @@ class ShardLeaders:
 
     # Asking all of them
 
-    async def ask_all(
+    async def ask_all[Part](
         self,
         here: Here[Part],
         request: Any,
@@ -164,7 +163,7 @@ class ShardLeaders:
             need,
         )
 
-    async def ask_each(
+    async def ask_each[Part](
         self, ask: Ask[Part], need: RequiredShards, shards: Iterable[int] | None = None
     ) -> tuple[list[Part], list[int]]:
         """Is like `ask_all`, for a call that asks each leader in its own way, or only the leaders
@@ -202,7 +201,7 @@ class ShardLeaders:
             # is followed here and not returned.
             request.page_token = skipped_to
 
-    async def list_in_turn(
+    async def list_in_turn[Part](
         self, here: Here[Part], request: Any, field: str, seen: VisibleTenants = EVERY_TENANT
     ) -> Part:
         """Returns the next page whose `field` has entries, or the last one, of a list that goes
@@ -218,7 +217,7 @@ class ShardLeaders:
 
     # Asking one
 
-    async def ask(
+    async def ask[Part](
         self,
         leader: str,
         shards: list[int],
@@ -242,7 +241,7 @@ class ShardLeaders:
         )
         return part
 
-    def stream(
+    def stream[Part](
         self,
         leader: str,
         shards: list[int],
@@ -264,7 +263,7 @@ class ShardLeaders:
         )
         return responses
 
-    async def forward(
+    async def forward[Part](
         self,
         shard: int,
         request: Any,
@@ -335,7 +334,7 @@ class ShardLeaders:
         )
 
 
-async def _respond(here: Here[Part], request: Any, local: LocalShards) -> Part:
+async def _respond[Part](here: Here[Part], request: Any, local: LocalShards) -> Part:
     """Runs a handler, and adds the shards that this process does not lead to `shards_missing`.
     Without that, a partial response would look complete."""
     response = await here(request, local)
@@ -352,7 +351,7 @@ def method_of(request: Any) -> str:
     return type(request).__name__.removesuffix("Request")
 
 
-def copy_with(request: Part, **fields: object) -> Part:
+def copy_with[Part](request: Part, **fields: object) -> Part:
     """Returns a copy of a request in which some scalar fields have other values.
 
     Replays, redrives and rotations of secrets make their dry runs with it, by setting

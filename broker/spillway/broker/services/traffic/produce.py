@@ -270,7 +270,7 @@ class Intake:
         try:
             message = Message.FromString(body)
             check_message(message, i, self._context.config.payload_bytes_max, body)
-        except (DecodeError, RequestError):
+        except DecodeError, RequestError:
             return False
         # Only the general path marks a message that imitates a test event.
         if TEST_HEADER in message.headers:

@@ -14,7 +14,6 @@ import stat
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from spillway.cli.commands.hub.backups import Backups, Copied, CopiedFile, checksum, piece_path
 from spillway.cli.commands.hub.installed import HubError
@@ -27,10 +26,9 @@ COMMITS = "_commits"  # The loader keeps this folder in each warehouse.
 _LEFT_OUT = (UNFINISHED, "lost+found", "_deleted")  # the last has the tables of erased tenants
 
 Scan = dict[str, tuple[int, int]]  # path -> size, and time of the last change in ns
-T = TypeVar("T")
 
 
-async def for_each(work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
+async def for_each[T](work: Callable[[T], Awaitable[None]], items: Iterable[T]) -> None:
     """Works on a few items at a time, and stops at the first error."""
     remaining = iter(items)
 

@@ -87,6 +87,6 @@ def decrypted(stored: bytes, keys: PrivateKeys, key_id: str, manifest: bytes) ->
     cipher = AESGCM(keys.derived(key_id, PURPOSE))
     try:
         text = cipher.decrypt(stored[:NONCE_BYTES], stored[NONCE_BYTES:], manifest)
-    except (InvalidTag, ValueError):
+    except InvalidTag, ValueError:
         raise HubError("the backup's settings or its manifest are damaged or altered") from None
     return msgspec.json.decode(text, type=list[SettingsFile])

@@ -54,7 +54,7 @@ def last_backup(layout: Layout) -> LastBackup | None:
             bool(fields.get("is_misplaced")),
             int(fields.get("deleted_early", 0)),
         )
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 
@@ -62,7 +62,7 @@ def volumes(layout: Layout) -> dict[str, str]:
     """Returns the mount point that each directory of backups had at its last backup."""
     try:
         recorded = dict(json.loads(layout.last_backup.read_text())["volumes"])
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return {}
     return {directory: str(volume) for directory, volume in recorded.items()}
 

@@ -11,14 +11,13 @@ from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.cli.frame.signals import interruptible
 from spillway.cli.input.files import Utf8Reader, values
 from spillway.client.errors import InvalidArgument
 
 SUFFIXES = (".json", ".jsonl", ".ndjson")  # of the files that are read in a folder
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -66,7 +65,7 @@ class Exported:
         """Returns the error for a field, or for the whole object if `key` is ""."""
         return InvalidArgument(f"{self.where}: {key}" if key else self.where, description)
 
-    def _typed(self, key: str, kind: type[T], default: T, wanted: str) -> T:
+    def _typed[T](self, key: str, kind: type[T], default: T, wanted: str) -> T:
         if (found := self.fields.get(key)) is None:
             return default
         if not isinstance(found, kind):

@@ -19,7 +19,7 @@ import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from spillway.cli.commands.importing import segment_connections
 from spillway.cli.commands.importing.exports import Exported
@@ -52,7 +52,6 @@ from spillway.contract.http.origins import has_credentials
 from spillway.contract.limits import ENDPOINT_SUFFIXES, TENANT_WRITE_KEYS_MAX
 from spillway.contract.sources import SOURCES_MAX, join_source, split_source
 
-T = TypeVar("T")
 # Calls about single tenants that are under way at a time. Each waits for a commit, and a node lets
 # 256 plans wait for their check.
 CALLS_MAX = 64
@@ -541,7 +540,9 @@ def _field_of(difference: str) -> str:
     return parts[2] if len(parts) > 2 else "disabled"
 
 
-async def _for_each(label: str, items: Sequence[T], call: Callable[[T], Awaitable[None]]) -> None:
+async def _for_each[T](
+    label: str, items: Sequence[T], call: Callable[[T], Awaitable[None]]
+) -> None:
     """Makes a call for each item, CALLS_MAX at a time. The first error ends them all."""
     left = iter(items)
     done = 0

@@ -72,7 +72,7 @@ class Inference:
         self.events += 1
         try:
             event = msgspec.json.decode(payload.removeprefix(BOM_UTF8))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             self.invalid += 1
             return
         is_object = isinstance(event, dict)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from typing import TypeVar
 
 from spillway.cli.options.shared import Output
 from spillway.cli.output.formatting import plural
@@ -36,7 +35,6 @@ from spillway.contract.http.sealed import Owner, is_sealed, public_values, with_
 from spillway.contract.http.secrets import SEALED
 from spillway.contract.warehouse_needs import with_warehouse_needs
 
-H = TypeVar("H", HttpTarget, Endpoint)
 PASSES_MAX = 5
 CONFLICTS_MAX = 10  # of one destination or tenant in a pass
 TENANTS_AT_ONCE = 200  # in one call; after a conflict, each half is sent again
@@ -218,7 +216,7 @@ class _Pass:
             else:
                 self._warn(Owner(destination, name), error)
 
-    def _sealed(self, http: H, owner: Owner, first: bool) -> H:
+    def _sealed[H: (HttpTarget, Endpoint)](self, http: H, owner: Owner, first: bool) -> H:
         """Returns a target or endpoint with its secrets sealed under the nodes' key, or the same
         object if nothing changes. A secret that cannot be decrypted stays as it is. Secrets are
         counted and warned of only on the `first` attempt."""

@@ -12,12 +12,11 @@ import os
 from collections.abc import Callable
 from contextlib import closing
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from spillway.dispatcher.http.auth.aws_keys import Keys, NoKeys
 from spillway.dispatcher.http1.threads import DaemonThreads
 
-T = TypeVar("T")
 # For how long the credentials are taken to be valid. Botocore does not tell when credentials
 # expire, but renews them at least 10 minutes before.
 OWN_SECONDS = 300.0
@@ -47,7 +46,7 @@ class Botocore:
         """Lets the thread end."""
         self._thread.shutdown()
 
-    async def _in_thread(self, call: Callable[[], T]) -> T:
+    async def _in_thread[T](self, call: Callable[[], T]) -> T:
         try:
             return await asyncio.get_running_loop().run_in_executor(self._thread, call)
         except NoKeys:

@@ -129,7 +129,7 @@ class FamilyKey:
             return msgspec.msgpack.decode(
                 self._cipher.decrypt(found[:_NONCE_BYTES], found[_NONCE_BYTES:], None), type=Family
             )
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             raise LoginFailed(
                 "the stored OAuth tokens are damaged; authorize again, and set the new refresh "
                 "token"

@@ -345,7 +345,7 @@ class RefreshedToken(Token):
                 state = in_use._key.put_first(state)
             try:
                 value = await self._swap(value, state.next(state.holder, key.encrypted(first)))
-            except (Unavailable, _Unsupported):
+            except Unavailable, _Unsupported:
                 await asyncio.sleep(backoff.next())
 
     async def _ask_patiently(self, url: TokenUrl, refresh_token: str) -> Result:

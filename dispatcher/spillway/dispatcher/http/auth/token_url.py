@@ -145,14 +145,14 @@ def fields_in(result: Result) -> dict[str, object]:
     """Returns all fields of a response."""
     try:
         return msgspec.json.decode(result.body.removeprefix(BOM_UTF8), type=dict[str, object])
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return dict(_form_in(result))
 
 
 def _issued(result: Result) -> _Issued:
     try:
         return msgspec.json.decode(result.body.removeprefix(BOM_UTF8), type=_Issued)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return _Issued(
             **{name: value for name, value in _form_in(result) if name in _Issued.__struct_fields__}
         )

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from pyiceberg import exceptions
 from pyiceberg.catalog import Catalog
@@ -42,10 +41,8 @@ TABLES_MAX = EVENT_TABLES_MAX + 5000
 LOADED_MAX = 300  # how many tables of events stay in memory between two commits
 _FIXED = FIXED_TABLES | {CHANGES}  # all of the loader's tables but those of events
 
-T = TypeVar("T")
 
-
-def for_each(work: Callable[[str], T], names: Collection[str]) -> dict[str, T]:
+def for_each[T](work: Callable[[str], T], names: Collection[str]) -> dict[str, T]:
     """Works on several tables at a time."""
     with ThreadPoolExecutor(THREADS) as threads:
         return dict(zip(names, threads.map(work, names), strict=True))

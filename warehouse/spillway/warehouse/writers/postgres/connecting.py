@@ -77,7 +77,7 @@ def _addresses(connection: Connection) -> list[str]:
     """Resolves the host here, so that libpq connects to the very addresses that were checked."""
     try:
         found = socket.getaddrinfo(connection.host, None, type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise WarehouseError(f"the host {connection.host} was not found; check the URL") from None
     addresses = [str(address[0]) for *_, address in found]
     if not connection.allow_private_addresses and any(map(special, addresses)):

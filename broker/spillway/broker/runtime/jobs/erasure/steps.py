@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 from msgspec.structs import replace
 from spillway.broker.core import erasure, rows
@@ -60,8 +59,6 @@ PAGE = 256
 # While a last sync is due, the driver asks again after this long.
 LAST_SYNC_POLL_MS = 500
 _WITH_WAREHOUSES = pb.STEP_LAST_SYNCS, pb.STEP_REMOVE_SETTINGS, pb.STEP_UNBLOCK
-
-T = TypeVar("T")
 
 
 class LedShard:
@@ -110,7 +107,7 @@ class LedShard:
         await applied
         self.check()
 
-    async def pages(self, pages: Iterator[T]) -> AsyncIterator[T]:
+    async def pages[T](self, pages: Iterator[T]) -> AsyncIterator[T]:
         """Reads each page in spare time."""
         while True:
             async with self._context.spare_time.page(account=ERASURES):

@@ -366,7 +366,7 @@ def _identities(http: Endpoint) -> Parts:
 def _credential_texts(credentials: Login, left_out: tuple[str, ...] = ()) -> list[str]:
     """Returns what the owner of some credentials has set beside their server. That excludes the
     `assigned` fields, which nodes write, such as an AWS external id."""
-    texts = []
+    texts: list[str] = []
     for field in FIELDS[type(credentials.settings).__name__]:
         if field.name not in (credentials.kind.server, *credentials.kind.assigned, *left_out):
             value = getattr(credentials.settings, field.name)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf.message import Message
@@ -57,7 +57,6 @@ from spillway.contract.policy import (
 from spillway.v1 import admin_service_pb2 as pb
 from spillway.v1.http_pb2 import Batch
 
-M = TypeVar("M", bound=Message)
 # A batch's wrapper, the JSON template around its events, gets warnings for at most this many
 # unknown names.
 WRAPPER_WARNINGS_MAX = 3
@@ -155,7 +154,7 @@ def stored_http(http: pb.HttpTarget) -> d.HttpTarget:
     )
 
 
-def checked(path: str, message: M) -> M:
+def checked[M: Message](path: str, message: M) -> M:
     """Returns a target, an endpoint or a part of one with the defaults of the table of HTTP fields.
     Raises RequestError for a value outside the table's range."""
     found = {field.name: value for field, value in message.ListFields()}
@@ -342,7 +341,7 @@ def _check_wrapper(field: str, batch: Batch) -> None:
         msgspec.json.decode(expanded(batch.wrapper, {"events": '["event"]', "tenant": '"tenant"'}))
         if used_in(batch.wrapper).count("events") == 1:
             return
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         pass
     raise RequestError(
         field, 'must be JSON with ${events} exactly once as a value, such as {"batch": ${events}}'

@@ -13,7 +13,7 @@ by the beginning of its sealed text (`key.head`), which has a fingerprint and is
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 from spillway.broker.core import directory as d
@@ -39,7 +39,6 @@ from spillway.v1.http_pb2 import Endpoint
 if TYPE_CHECKING:
     from spillway.contract.http.seal_keys import PublicKey
 
-H = TypeVar("H", Endpoint, HttpTarget)
 # One target or endpoint may have this many secrets. Each takes 0.2 ms to seal, 0.1 ms to open, and
 # 110 bytes more.
 SEALED_MAX = 128
@@ -118,7 +117,7 @@ class Sealer:
         )
         return tenant
 
-    def _stored(
+    def _stored[H: (Endpoint, HttpTarget)](
         self,
         field: str,
         owner: Owner,
