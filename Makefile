@@ -87,7 +87,7 @@ build/docs-tools/made: requirements/docs.txt
 native: venv  ## compile the modules that every message passes through; `make run` does that in the background (ONLY=broker, dispatcher or web)
 	@$(PY) scripts/native.py $(ONLY)
 
-bridge: bridge/node_modules/.package-lock.json  ## install the bridge's dependencies, and build it (needs Node.js 22, or `make node`)
+bridge: bridge/node_modules/.package-lock.json  ## install the bridge's dependencies, and build it (needs Node.js 26, or `make node`)
 	@rm -rf bridge/dist; $(IN_BRIDGE) npm run --silent build
 
 bridge/node_modules/.package-lock.json: bridge/package-lock.json
@@ -229,8 +229,9 @@ rename:  ## set the names of the repository, image, Go module and provider (ARGS
 ##@ Install what some tests need
 .PHONY: node kube tofu seaweedfs chdb
 
-node:  ## install Node.js 22 in build/node, for the bridge (needs micromamba)
-	@test -x build/node/bin/node || micromamba create --quiet --yes --prefix $(CURDIR)/build/node --channel conda-forge nodejs=22
+node:  ## install Node.js 26 in build/node, for the bridge, in place of any other version (needs micromamba)
+	@build/node/bin/node --version 2>/dev/null | grep -q '^v26\.' || \
+	  { rm -rf build/node && micromamba create --quiet --yes --prefix $(CURDIR)/build/node --channel conda-forge nodejs=26; }
 
 kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
 	@test -x build/kube/bin/kube-apiserver || micromamba create --quiet --yes --prefix $(CURDIR)/build/kube --channel conda-forge \

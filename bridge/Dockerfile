@@ -2,7 +2,7 @@
 # root of the repository: docker build -f bridge/Dockerfile -t spillway-bridge .
 # To use another base image, by tag or digest: --build-arg NODE=...
 # The tag names no minor release, because only the newest one is rebuilt with security fixes.
-ARG NODE=docker.io/library/node:22-trixie-slim
+ARG NODE=docker.io/library/node:26-trixie-slim
 
 FROM ${NODE} AS build
 WORKDIR /src

@@ -98,7 +98,7 @@ def test_the_bridge_has_the_version_of_the_release():
     assert node("dist/main.js", "--version").stdout.startswith(f"spillway-bridge {VERSION}, with")
 
 
-@pytest.mark.parametrize("version", [None, "v18.19.0", "v22.9.0", "v22.17.1"])
+@pytest.mark.parametrize("version", [None, "v8.17.0", "v22.18.0", "v25.9.0"])
 def test_the_launcher_says_if_node_is_missing_or_too_old(tmp_path, version):
     program = tmp_path / "node"
     if version:
@@ -106,5 +106,5 @@ def test_the_launcher_says_if_node_is_missing_or_too_old(tmp_path, version):
         program.chmod(0o755)
     environment = {"PATH": os.environ["PATH"], "SPILLWAY_NODE": str(program)}
     done = subprocess.run([LAUNCHER], env=environment, capture_output=True, text=True)
-    assert done.returncode == 2 and "needs Node.js 22.18 or later" in done.stderr
+    assert done.returncode == 2 and "needs Node.js 26 or later" in done.stderr
     assert (f"is {version}" if version else "was not found") in done.stderr

@@ -62,7 +62,7 @@ def test_a_bridge_without_a_recent_node_js_writes_nothing(
         node_js.chmod(0o755)
     monkeypatch.setenv("SPILLWAY_NODE", str(node_js))
     code, _, said = init(URL, "--bridge", str(LAUNCHER))
-    assert code == 2 and "Node.js 22" in said and (version or "not found") in said
+    assert code == 2 and "Node.js 26" in said and (version or "not found") in said
     assert not root.exists()
 
 
