@@ -222,12 +222,11 @@ class Delivery {
   #reply(results: Result[]): Reply {
     const { secrets, retryAfter } = this.#context;
     const shown = new Map<Result, Result>([[DELIVERED, DELIVERED]]);
-    const show = (result: Result): Result => {
-      if (!shown.has(result)) {
-        shown.set(result, { status: result.status, error: secrets.hide(result.error ?? "") });
-      }
-      return shown.get(result)!;
-    };
+    const show = (result: Result): Result =>
+      shown.getOrInsertComputed(result, ({ status, error }) => ({
+        status,
+        error: secrets.hide(error ?? ""),
+      }));
 
     const ours = results.find(({ status }) => status === OWN_FAILURE);
     if (ours) return { status: 503, error: ours.error };

@@ -34,12 +34,7 @@ function enter(id: number): void {
 }
 
 function destinationNamed(name: string): Promise<Destination> {
-  let destination = destinations.get(name);
-  if (!destination) {
-    destination = loadDestination(name, () => enter(0));
-    destinations.set(name, destination);
-  }
-  return destination;
+  return destinations.getOrInsertComputed(name, () => loadDestination(name, () => enter(0)));
 }
 
 async function run(id: number, batch: Batch): Promise<FromWorker> {

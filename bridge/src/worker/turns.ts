@@ -10,11 +10,7 @@ export class Turns {
    */
   wait(tenant: string): Promise<void> {
     if (!this.#waiting.size) setImmediate(() => this.#grant());
-    return new Promise((resolve) => {
-      const queue = this.#waiting.get(tenant);
-      if (queue) queue.push(resolve);
-      else this.#waiting.set(tenant, [resolve]);
-    });
+    return new Promise((resolve) => this.#waiting.getOrInsert(tenant, []).push(resolve));
   }
 
   #grant(): void {
