@@ -5,4 +5,4 @@ inputs:
 plugins:
   - local: protoc-gen-es
     out: .
-    opt: [target=ts, import_extension=js]
+    opt: [target=js+dts, import_extension=js]
