@@ -16,7 +16,7 @@ _INSTALL = {
     "mvn": "-q -B dependency:copy-dependencies -DoutputDirectory=jars",
 }
 _HOW_TO_GET = {
-    "npm": "apt-get install npm",
+    "npm": "see https://nodejs.org",
     "go": "https://go.dev/dl",
     "mvn": "apt-get install maven default-jdk-headless",
 }

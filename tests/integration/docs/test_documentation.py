@@ -34,7 +34,7 @@ def test_a_page_says_what_happens(tmp_path: Path, name: str) -> None:
     """The page's commands print what it says, and its programs pass mypy."""
     page = Page(DOCS / name, tmp_path, warm_commands.first_in(ENVIRONMENT, servers=True))
     if any("$ node " in block.text for block in page.blocks) and not shutil.which("node"):
-        pytest.skip("Node.js is not installed: apt-get install nodejs")
+        pytest.skip("Node.js is not installed: see https://nodejs.org")
     if any("curl " in block.text for block in page.blocks) and not shutil.which("curl"):
         pytest.skip("curl is not installed: apt-get install curl")
     (tmp_path / "examples").symlink_to(ROOT / "examples")

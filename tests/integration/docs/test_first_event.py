@@ -74,7 +74,7 @@ def express_app(directory: Path) -> list[str]:
     receiver."""
     node, npm = shutil.which("node"), shutil.which("npm")
     if node is None or npm is None:
-        pytest.skip("node and npm are not installed: apt-get install npm")
+        pytest.skip("node and npm are not installed: see https://nodejs.org")
     for name in ("package.json", "package-lock.json", "express_app.js"):
         shutil.copy(APPS / name, directory)
     run = partial(
