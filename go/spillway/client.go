@@ -145,7 +145,7 @@ func (c *Client) Close() {
 // addresses returns host:port for each address of the texts, which may have several.
 func addresses(texts []string) []string {
 	var found []string
-	for _, one := range strings.Fields(strings.ReplaceAll(strings.Join(texts, " "), ",", " ")) {
+	for one := range strings.FieldsSeq(strings.ReplaceAll(strings.Join(texts, " "), ",", " ")) {
 		one = strings.TrimRight(strings.TrimPrefix(strings.TrimPrefix(one, "http://"), "https://"), "/")
 		if bare := strings.Trim(one, "[]"); !strings.Contains(one, ":") || net.ParseIP(bare) != nil {
 			one = net.JoinHostPort(bare, "7070")

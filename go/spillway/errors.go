@@ -48,7 +48,7 @@ func (e *Error) Is(target error) bool {
 
 // Field returns the field that an [Error] or the status of a call blames, such as "destination.policy.ttl", or "".
 func Field(err error) string {
-	if own := (*Error)(nil); errors.As(err, &own) {
+	if own, ok := errors.AsType[*Error](err); ok {
 		return own.Field
 	}
 	if bad := detail[*errdetails.BadRequest](err); len(bad.GetFieldViolations()) > 0 {

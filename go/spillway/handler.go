@@ -91,7 +91,7 @@ func (c *consumer) handle(ctx context.Context, m *Message) (s step) {
 		return step{outcome: pb.Outcome_OUTCOME_ACK}
 	}
 	s = step{outcome: pb.Outcome_OUTCOME_RETRY, reason: err.Error()}
-	if chosen := (*outcome)(nil); errors.As(err, &chosen) {
+	if chosen, ok := errors.AsType[*outcome](err); ok {
 		s.outcome, s.after = chosen.kind, chosen.after
 	} else if context.Cause(ctx) == errDrainTimeout {
 		s.outcome = pb.Outcome_OUTCOME_RELEASE // the message is not to blame

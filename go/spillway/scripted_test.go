@@ -130,7 +130,7 @@ func TestAHandlerThatEndsItsGoroutineFailsItsAttempt(t *testing.T) {
 
 func TestALeaseThatCannotBeExtendedLastsToItsEnd(t *testing.T) {
 	r := &run{deadline: time.Now().Add(time.Minute), since: time.Now(), length: time.Hour, extend: true, taken: true, waiting: true}
-	c := &consumer{ConsumerConfig: ConsumerConfig{HandlerTimeout: time.Hour}, held: map[*run]struct{}{r: {}}}
+	c := &consumer{HandlerTimeout: time.Hour, held: map[*run]struct{}{r: {}}}
 	must(t, c.extended(r, time.Now(), fate{err: invalid("", "longer than lease_duration_max")}))
 	if c.keepLeases(r.deadline.Add(-time.Second)); r.stopped || r.extend {
 		t.Fatalf("%+v", r)

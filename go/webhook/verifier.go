@@ -131,7 +131,7 @@ func (v *Verifier) Verify(r *http.Request) (*Delivery, error) {
 func (v *Verifier) read(prefix string, body io.Reader) ([]byte, error) {
 	signed := bytes.NewBufferString(prefix)
 	_, err := signed.ReadFrom(http.MaxBytesReader(nil, io.NopCloser(body), int64(v.bodyBytesMax)))
-	if tooLarge := new(http.MaxBytesError); errors.As(err, &tooLarge) {
+	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
 		return nil, fmt.Errorf("%w: over %d bytes", ErrTooLarge, tooLarge.Limit)
 	}
 	if err != nil {

@@ -1,6 +1,7 @@
 package provider
 
 import (
+	"maps"
 	"slices"
 	"strings"
 
@@ -21,9 +22,7 @@ func isImport(prior object) bool { return prior[secretsVersion] == nil }
 func (a *attribute) state(found *stored, prior object) object {
 	r := reading{imported: isImport(prior), before: listOf(prior[secretNames])}
 	state := r.object(a, found.message.ProtoReflect(), prior)
-	for name, value := range found.beside {
-		state[name] = value
-	}
+	maps.Copy(state, found.beside)
 	if a.child(secretNames) != nil {
 		state[secretNames] = sortedNames(r.names)
 	}

@@ -114,8 +114,8 @@ func (r *managed) try(ctx context.Context, config, prior object, diags *diag.Dia
 		if err == nil {
 			err = api.try(ctx, c, t)
 		}
-		var verdict *refused
-		if !errors.As(err, &verdict) {
+		verdict, ok := errors.AsType[*refused](err)
+		if !ok {
 			return err
 		}
 		at := r.schema.locate(verdict.field, config).String()

@@ -78,8 +78,7 @@ func main() {
 			<-first
 		case "send":
 			receipts, err := producer.Send(ctx, s.records(one)...)
-			some := (*spillway.SendError)(nil)
-			errors.As(err, &some)
+			some, _ := errors.AsType[*spillway.SendError](err)
 			for i := range one.Records {
 				if some != nil {
 					tell(fate(receipts[i], some.Errors[i]))

@@ -38,7 +38,7 @@ func produce(ctx context.Context, client pb.QueueServiceClient) {
 	stream, err := client.Produce(ctx)
 	check(err)
 	request := &pb.ProduceRequest{}
-	for i := 0; i < messages; i++ {
+	for i := range messages {
 		request.Records = append(request.Records, &pb.ProduceRecord{
 			Destination: destination,
 			Tenant:      "acme",
