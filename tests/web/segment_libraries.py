@@ -18,7 +18,7 @@ _INSTALL = {
 _HOW_TO_GET = {
     "npm": "see https://nodejs.org",
     "go": "https://go.dev/dl",
-    "mvn": "apt-get install maven default-jdk-headless",
+    "mvn": "https://maven.apache.org/install (Maven 3.10, with Java 25)",
 }
 
 

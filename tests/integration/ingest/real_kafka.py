@@ -1,4 +1,4 @@
-"""Runs Apache Kafka on loopback: one broker that is its own controller. Needs Java 17, and Maven to
+"""Runs Apache Kafka on loopback: one broker that is its own controller. Needs Java 25, and Maven to
 fetch it."""
 
 from __future__ import annotations
