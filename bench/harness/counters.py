@@ -5,7 +5,8 @@ from __future__ import annotations
 
 import mmap
 import os
-import tempfile
+
+from spillway.system.memory_files import memory_file
 
 CELLS = 16
 # The cells: first counts of messages, then flags that are 0 or 1.
@@ -34,6 +35,6 @@ class Counters:
 
 
 def _nameless_file() -> int:
-    """Returns the descriptor of an empty file. Some builds of Python lack `os.memfd_create`."""
-    with tempfile.TemporaryFile(dir="/dev/shm") as file:
+    """Returns the descriptor of an empty file."""
+    with memory_file() as file:
         return os.dup(file.fileno())

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import shutil
 import sys
 import threading
 from collections.abc import Iterator, Sequence
@@ -22,6 +23,7 @@ from pathlib import Path
 from types import ModuleType
 
 from spillway.client.errors import Forked
+from spillway.system.memory_files import memory_file
 
 _HANDLERS = "GRPC_ENABLE_FORK_SUPPORT"  # gRPC reads it when it is first used
 _LIBRARY = "grpc._cython.cygrpc"
@@ -104,13 +106,13 @@ def _load_anew() -> None:
     }
     file = str(former[_LIBRARY].__file__)
     try:
+        copy = memory_file()
         with Path(file).open("rb") as library:
-            copy = os.memfd_create("grpc")  # a file in memory; the loop copies the library into it
-            while os.sendfile(copy, library.fileno(), None, 1 << 30):
-                pass
+            shutil.copyfileobj(library, copy)
+        copy.flush()
 
         # The pid keeps it apart from a copy that the parent loaded.
-        finder = _Finder(f"/proc/{os.getpid()}/fd/{copy}")
+        finder = _Finder(f"/proc/{os.getpid()}/fd/{copy.fileno()}")
         for name in former:
             del sys.modules[name]
         sys.meta_path.insert(0, finder)
@@ -119,8 +121,8 @@ def _load_anew() -> None:
             import grpc.aio
         finally:
             sys.meta_path.remove(finder)
-            os.close(copy)
-    except (AttributeError, ImportError, OSError) as error:
+            copy.close()
+    except (ImportError, OSError) as error:
         sys.modules.update(former)
         raise Forked(
             "this process was forked from one that had opened a client, and gRPC does not work "

@@ -99,8 +99,9 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 def run(program: str, address: str, **options: str) -> str:
     """Runs a program, and returns what it prints. The program must succeed, and nothing may appear
     on standard error, not even from gRPC."""
+    expected = "-Wignore:This process:DeprecationWarning"  # of any fork beside a thread
     ran = subprocess.run(
-        [sys.executable, "-c", BEGIN + program, address, json.dumps(options)],
+        [sys.executable, expected, "-c", BEGIN + program, address, json.dumps(options)],
         capture_output=True,
         text=True,
         timeout=60,

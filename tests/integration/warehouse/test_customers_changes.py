@@ -13,6 +13,7 @@ from pathlib import Path
 import duckdb
 import pytest
 from spillway.contract.hashing import digest_of
+from spillway.system.memory_files import memory_file
 from spillway.warehouse.worker import Commit, Open
 from spillway.warehouse.workers import TOO_MUCH_MEMORY, Workers
 from spillway.warehouse.writers import key_index, parquet, parquet_erasing, user_tree
@@ -219,13 +220,13 @@ def test_users_of_merged_calls_are_erased_although_that_takes_many_steps(warehou
 @cache
 def many_copies(count):
     """Returns a file of a few KB that has one text of 3 MiB many times."""
-    path = f"/proc/self/fd/{(descriptor := os.memfd_create('file'))}"
+    path = f"/proc/self/fd/{(file := memory_file()).fileno()}"
     duckdb.sql(
         f"copy (select 'x' as id, repeat('x', 3 << 20) as _key_digest from range({count})) "
         f"to '{path}' (format parquet, compression zstd, use_tmp_file false, "
         "string_dictionary_page_size_limit 9000000, dictionary_size_limit 9)"
     )
-    with os.fdopen(descriptor, "rb") as file:
+    with file:
         return file.read()
 
 

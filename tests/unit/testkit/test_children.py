@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import select
 import signal
 import subprocess
 import sys
@@ -11,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from testkit import signals
 from testkit.children import ROOT, Children
 
 FOREVER = "import time; time.sleep(1000)"
@@ -70,10 +69,6 @@ def test_parent_killed(tmp_path: Path) -> None:
         [sys.executable, "-c", PARENT, str(tmp_path)], cwd=ROOT, stdout=subprocess.PIPE
     ) as parent:
         assert parent.stdout is not None
-        child = os.pidfd_open(int(parent.stdout.readline()))
-        try:
-            parent.kill()
-            ended, _, _ = select.select([child], [], [], 20.0)
-            assert ended
-        finally:
-            os.close(child)
+        child = int(parent.stdout.readline())
+        parent.kill()
+        signals.wait_ended([child])

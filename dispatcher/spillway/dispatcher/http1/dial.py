@@ -14,7 +14,6 @@ import errno
 import os
 import socket
 import ssl
-import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, lru_cache
@@ -27,6 +26,7 @@ from spillway.contract.http.addresses import special
 from spillway.dispatcher.http1.connection import Connection
 from spillway.dispatcher.http1.resolver import Address
 from spillway.dispatcher.http1.url import Origin
+from spillway.system.memory_files import memory_file
 from spillway.system.trust import trust_as_curl_does
 
 NEXT_ADDRESS_SECONDS = 0.25  # until the next address is tried beside the first (RFC 8305)
@@ -136,11 +136,7 @@ def _as_file(field: str, text: str) -> Iterator[str]:
     """Yields a path for OpenSSL, which reads keys only from files. The file is in memory if the
     system can do that. Raises ValueError."""
     try:
-        with (
-            os.fdopen(os.memfd_create("pem"), "w+b")
-            if hasattr(os, "memfd_create")
-            else tempfile.TemporaryFile() as file
-        ):
+        with memory_file() as file:
             file.write(text.encode())
             file.seek(0)
             yield f"/dev/fd/{file.fileno()}"
