@@ -182,7 +182,7 @@ warehouse: dev seaweedfs  ## load 200,000 events into real warehouses, through k
 	@$(PY) -m tests.warehouse $(ARGS)
 
 SPARK ?= 3.5
-spark: dev  ## read every kind of Parquet table with Apache Spark (needs Java 17; SPARK=4.0 chooses the version)
+spark: dev  ## read every kind of Parquet table with Apache Spark (needs a Java that it supports; SPARK=4.0 chooses the version)
 	@test -d build/spark-$(SPARK)/pyspark || $(INSTALL) --target build/spark-$(SPARK) 'pyspark==$(SPARK).*'
 	@PYTHONPATH=$(CURDIR)/build/spark-$(SPARK) $(PY) -m tests.warehouse.spark
 
@@ -227,11 +227,18 @@ rename:  ## set the names of the repository, image, Go module and provider (ARGS
 	@python3 scripts/release/names.py $(ARGS)
 
 ##@ Install what some tests need
-.PHONY: node kube tofu seaweedfs chdb
+.PHONY: node maven kube tofu seaweedfs chdb
 
 node:  ## install Node.js 26 in build/node, for the bridge, in place of any other version (needs micromamba)
 	@build/node/bin/node --version 2>/dev/null | grep -q '^v26\.' || \
 	  { rm -rf build/node && micromamba create --quiet --yes --prefix $(CURDIR)/build/node --channel conda-forge nodejs=26; }
+
+# conda-forge has only an older Maven, which fetches this one.
+MAVEN := 3.10.3
+maven:  ## install Java 25 in build/java and Maven in build/maven, for the example in Java and for Kafka (needs micromamba)
+	@test -x build/java/bin/java || micromamba create --quiet --yes --prefix $(CURDIR)/build/java --channel conda-forge openjdk=25 maven
+	@test -x build/maven/bin/mvn || { cd build && PATH="$$PWD/java/bin:$$PATH" mvn --quiet dependency:copy \
+	  -Dartifact=org.apache.maven:apache-maven:$(MAVEN):tar.gz:bin -DoutputDirectory=maven && tar -xf maven/*.tar.gz -C maven --strip-components 1; }
 
 kube:  ## install a Kubernetes API server in build/kube, for the tests of the chart (needs micromamba)
 	@test -x build/kube/bin/kube-apiserver || micromamba create --quiet --yes --prefix $(CURDIR)/build/kube --channel conda-forge \

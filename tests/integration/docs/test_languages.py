@@ -17,7 +17,7 @@ from tests.integration.doc_page import ROOT, blocks, checkout
 
 pytestmark = pytest.mark.xdist_group("languages")
 
-HOW_TO_GET = {"npm": "see https://nodejs.org", "mvn": "apt-get install maven"}
+HOW_TO_GET = {"npm": "see https://nodejs.org", "mvn": "see `make maven`"}
 OFFLINE = re.compile("ENOTFOUND|EAI_AGAIN|Unknown host|Temporary failure in name resolution")
 ENVIRONMENT = {
     "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1",
