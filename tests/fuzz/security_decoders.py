@@ -168,7 +168,7 @@ def _jwt_key(der: bytes) -> None:
     key, algorithm = read_key(
         f"-----BEGIN PRIVATE KEY-----\n{b64encode(der).decode()}\n-----END PRIVATE KEY-----\n"
     )
-    jwt.encode({}, key, algorithm)
+    jwt.encode({}, jwt.Key.load(key, algorithm))
 
 
 def _jwt_key_samples() -> tuple[bytes, ...]:

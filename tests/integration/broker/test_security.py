@@ -910,8 +910,7 @@ async def test_tokens_of_an_identity_provider(tmp_path: Path) -> None:
                 "spillway": scopes,
                 **claims,
             },
-            key,
-            "ES256",
+            jwt.Key.load(key, "ES256"),
             headers={"kid": "k"},
         )
 

@@ -175,7 +175,7 @@ def test_a_damaged_manifest_says_what_is_wrong(text: bytes, says: str) -> None:
     """The error for a damaged manifest says what is wrong with it."""
     with pytest.raises(BackupInvalid) as caught:
         decode_manifest(text)
-    assert says in golden(caught.value, hide="maximum recursion[^;]*"), caught.value
+    assert says in golden(caught.value, hide="Stack overflow[^;]*"), caught.value
 
 
 DAMAGES: dict[str, Callable[[bytes], bytes]] = {

@@ -71,7 +71,7 @@ async def test_a_token_is_fetched_with_a_jwt_that_the_public_key_verifies(api, t
     claims, later = (
         jwt.decode(
             one,
-            key.public_key(),
+            jwt.Key.load(key.public_key(), algorithm),
             [algorithm],
             {"verify_exp": False, "verify_iat": False},
             issuer="me",

@@ -57,4 +57,5 @@ class JwtToken(Token):
             "jti": secrets.token_hex(16),
             **({"sub": login.subject} if login.subject else {}),
         }
-        return jwt.encode(claims, key, algorithm, {"kid": login.key_id} if login.key_id else None)
+        headers = {"kid": login.key_id} if login.key_id else None
+        return jwt.encode(claims, jwt.Key.load(key, algorithm), headers=headers)

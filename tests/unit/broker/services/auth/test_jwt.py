@@ -49,8 +49,7 @@ def token(kid: str = "e", signed: str = "", **claims: Any) -> str:
     }
     return jwt.encode(
         {name: value for name, value in all_.items() if value is not None},
-        key,
-        algorithm,
+        jwt.Key.load(key, algorithm),
         headers={"kid": kid},
     )
 
@@ -92,14 +91,13 @@ def test_what_is_not_issued_for_this_cluster_is_refused(path: Path) -> None:
     keys = keys_of(path)
     none = jwt.encode(
         {"iss": "i", "aud": "a", "exp": time.time() + 60, "spillway": SCOPES},
-        "",
+        None,
         "none",
         headers={"kid": "e"},
     )
     hmac = jwt.encode(
         {"iss": "i", "aud": "a", "exp": time.time() + 60, "spillway": SCOPES},
-        "x" * 64,
-        "HS256",
+        jwt.Key.load("x" * 64, "HS256"),
         headers={"kid": "e"},
     )
     for text, said in (
