@@ -37,6 +37,7 @@ class Svix:
                 with urlopen(Request(url, headers=self._headers), timeout=30) as response:
                     return json.load(response)
             except HTTPError as error:
+                error.close()
                 if error.code in (403, 404) and path.endswith(OPTIONAL):
                     return {}
                 if error.code != 429 and error.code < 500:

@@ -172,7 +172,9 @@ class Api:
             try:
                 self.call("GET", "/api/v1/namespaces/default")
                 return
-            except OSError, urllib.error.HTTPError:
+            except OSError as error:
+                if isinstance(error, urllib.error.HTTPError):
+                    error.close()
                 assert time.monotonic() < deadline, Path(self._log.name).read_text()[-2000:]
                 time.sleep(0.2)  # polls another process
 

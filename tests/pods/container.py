@@ -22,6 +22,8 @@ from itertools import takewhile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+PYTHON = Path(sys.executable).resolve()
+"""Stands in for the base image's Python, since this machine's `python3` may be another version."""
 TOOLS = ("ip", "unshare", "nsenter", "setpriv", "chroot", "mount")
 
 
@@ -47,9 +49,8 @@ def overlay(directory: Path, image: Path | None = None) -> str:
     """Returns shell commands that create `directory`/root: the image over this machine's root.
     Writes to either go to memory, because the layers of an overlay cannot be inside each other."""
     root, scratch = (shlex.quote(str(directory / name)) for name in ("root", "scratch"))
-    # May be readable by root only, unlike in a base image.
-    python = Path(os.path.realpath(shutil.which("python3") or sys.executable))
-    reachable = shlex.join(f".{folder}" for folder in python.parents)
+    # Python may be readable by root only, unlike in a base image.
+    reachable = shlex.join(f".{folder}" for folder in PYTHON.parents)
     return f"""
         mkdir -p {root} {scratch}
         mount --make-rprivate /
@@ -156,11 +157,12 @@ def _run_step(command: str, image: Image, place: Path) -> None:
         chroot . sh -c {shlex.quote(f"cd {image.workdir} && {command}")}
         cp -a ../scratch/upper/. {shlex.quote(str(image.files))}"""
     programs = [f"{path}/bin" for path in image.base]
+    settings = {"TMPDIR": "/tmp", "PYTHON": str(PYTHON)}
     done = subprocess.run(
         ["unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-ec", script],
         capture_output=True,
         text=True,
-        env={**os.environ, "TMPDIR": "/tmp", "PATH": ":".join([*programs, os.environ["PATH"]])},
+        env={**os.environ, **settings, "PATH": ":".join([*programs, os.environ["PATH"]])},
         timeout=900,
     )
     assert done.returncode == 0, f"RUN {command}:\n{done.stdout}{done.stderr}"

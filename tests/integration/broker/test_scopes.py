@@ -603,8 +603,9 @@ def test_metrics_show_what_a_token_covers(node: Node) -> None:
             return str(response.read().decode())
 
     for head in ("no token", "`produce crm acme`", "`lease crm`"):
-        with pytest.raises(urllib.error.HTTPError, match="401"):
+        with pytest.raises(urllib.error.HTTPError, match="401") as refused:
             scrape(head)
+        refused.value.close()
     everything, own = scrape("`admin '*'`"), scrape("`admin crm`")
     assert (
         BANK in everything

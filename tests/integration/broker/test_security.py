@@ -675,7 +675,8 @@ async def test_a_dispatcher_that_is_refused_is_not_ready(started: Any) -> None:
             ) as response:
                 return int(response.status)
         except urllib.error.HTTPError as error:
-            return error.code
+            with error:
+                return error.code
         except OSError:
             return 0
 

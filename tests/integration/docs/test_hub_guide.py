@@ -67,9 +67,10 @@ def as_user(hub, program):
 
 
 def prefix_for(hub, program):
-    """Is like `as_user`, but other users cannot run a checkout in a private directory. What they
-    may read is tested in either case."""
-    command = [*as_user(hub, program), hub.directory / "usr/local/bin/spillway", "--version"]
+    """Is like `as_user`, but other users cannot run a checkout or a Python in a private directory.
+    What they may read is tested in either case."""
+    # `setpriv` is still privileged when it starts its command, so `env` has to start ours.
+    command = [*as_user(hub, program), "env", hub.directory / "usr/local/bin/spillway", "--version"]
     tried = subprocess.run(command, capture_output=True, check=False)
     return () if tried.returncode else as_user(hub, program)
 

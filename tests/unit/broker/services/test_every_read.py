@@ -271,7 +271,7 @@ def has_pages(read):
 
 def allocated_blocks():
     gc.collect()
-    sys._clear_type_cache()
+    sys._clear_internal_caches()
     return sys.getallocatedblocks()
 
 
