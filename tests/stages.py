@@ -57,7 +57,7 @@ HOMES = {
     "tests/upgrade": "upgrades",
     "tests": "nodes",
 }
-# What `make test` runs, less the tests marked `slow`.
+# What `make test` runs, less NOT_QUICK and the tests marked `slow`.
 QUICK = (
     "tests/integration/docs/test_demo.py",
     "tests/tidy/test_bounds.py",
@@ -70,6 +70,8 @@ QUICK = (
     "tests/simulation/cluster/test_cluster_simulation.py::"
     "test_a_cluster_keeps_its_promises_whatever_fails[14]",
 )
+# Each of these tests builds a whole node, and together they would take a quarter of `make test`.
+NOT_QUICK = ("tests/unit/broker/services/admin", "tests/unit/broker/services/diagnosis")
 GO_TEST_SECONDS_MAX = 1200  # a test may have to fill Go's cache first
 
 
@@ -87,7 +89,8 @@ def tier_of(test: str, marks: Set[str]) -> str | None:
     """Returns "quick" for the tests of `make test`, and "other" for those of `make test-all`."""
     if _is_below(test, "tests/release", "tests/go"):
         return None
-    return "quick" if _is_below(test, *QUICK) and not marks & {"slow", "long"} else "other"
+    is_quick = _is_below(test, *QUICK) and not _is_below(test, *NOT_QUICK)
+    return "quick" if is_quick and not marks & {"slow", "long"} else "other"
 
 
 def marks_of(item: pytest.Item) -> set[str]:

@@ -9,7 +9,7 @@ import yaml
 
 from tests.checkout import ROOT
 from tests.lanes import FOLDERS
-from tests.stages import COMPUTING, HOMES, QUICK, STAGES, Selection, stage_of
+from tests.stages import COMPUTING, HOMES, NOT_QUICK, QUICK, STAGES, Selection, stage_of
 
 SCRIPT = ROOT / ".ci/run"
 
@@ -36,7 +36,8 @@ def test_the_workflow_has_a_job_for_each_stage():
 
 def test_the_paths_of_the_stages_exist():
     """After a rename, their tests would silently move to another stage."""
-    assert [path for path in (*HOMES, *QUICK) if not (ROOT / path.split("::")[0]).exists()] == []
+    paths = (*HOMES, *QUICK, *NOT_QUICK)
+    assert [path for path in paths if not (ROOT / path.split("::")[0]).exists()] == []
     assert {*HOMES.values(), *COMPUTING} <= {*STAGES, None}
     assert all((ROOT / "tests" / name).is_dir() for names in FOLDERS.values() for name in names)
 
