@@ -87,12 +87,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    # Hypothesis asks the collector who refers to its own generator. With Python 3.14 that is a
-    # frozen object, which the collector does not report.
-    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
-
-
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail if a test is skipped")
 
