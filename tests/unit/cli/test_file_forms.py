@@ -182,6 +182,9 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("Orders, May 2030\n\na,b\n1,2", Form.TABLE, "line 1: .* title"),
         ("Our orders;2030\n;\na;b\n1;2", Form.TABLE, "line 1: .* title"),
         ("a,b,c\nx,y,2\nTotal,,2.50", Form.TABLE, "line 3: .* sum"),
+        ("a;b\nx;4,00\nSumme;4,00", Form.TABLE, "line 3: .* sum"),
+        ('"a,""b"""\n"1,""2"""', Form.TABLE, "line 1: .* into one cell"),
+        ("PK\x03\x04\x14\xff", Form.TABLE, "line 1: .* workbook"),
         ("a,b\n1,2\na,b\n3,4", Form.TABLE, "line 3: .* repeats the header"),
         ('{"id": "Zo\xeb"}', Form.EVENTS, "line 1: .* not UTF-8"),
         ('{"id": 1}\n{"i": 1}', Form.EVENTS, "line 2: .* no field 'id'"),
@@ -207,6 +210,7 @@ def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) ->
         ('a;"b\nc"\n1;2', {"a": "1", "b\nc": "2"}),
         ("user id\nauth0|1", {"user id": "auth0|1"}),
         ('id\n"a;b"', {"id": "a;b"}),
+        ('#TYPE Selected.System.IO.DirectoryInfo\n"Name"\n"a"', {"Name": "a"}),
     ],
 )
 def test_only_the_header_decides_the_delimiter(

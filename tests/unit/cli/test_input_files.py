@@ -59,6 +59,7 @@ def test_forms_of_json(form: str, source: Callable[[bytes], io.BytesIO]) -> None
         pytest.param(gzip.compress(LINES.encode()), "line 1: .* unpack it", id="gzip"),
         pytest.param("1\n2".encode("utf-16")[:-1], "line 2: it is not UTF-16", id="cut UTF-16"),
         pytest.param("1\n2".encode("utf-16-le"), "line 1: .* byte-order mark", id="no mark"),
+        pytest.param("1\r\n".encode("utf-16") + b"22\r\n", "line 2: .* appended", id="mixed"),
         pytest.param("1\n2".encode("utf-32"), "line 1: .* UTF-32", id="UTF-32"),
         pytest.param('1\n2\n"ë"'.encode("cp1252"), "line 3: it is not UTF-8", id="Windows-1252"),
     ],

@@ -204,10 +204,14 @@ def test_tenants_as_csv() -> None:
         ),
         Tenant("beta"),
     ]
+    assert tenants('#TYPE System.Management.Automation.PSCustomObject\r\n"name"\r\n"a"') == [
+        Tenant("a")
+    ]
     for text, says in (
         ("name,url\n,https://a.example", "line 2: name: missing"),
         ("Our customers,2030\nname,url\na,b", "line 2: name: missing.* first row"),
         ("name,weight\na,much", "line 2: weight: 'much'"),
+        ("name;weight\n1.000;1.000", "line 2: weight: '1.000' may mean 1000"),
         ("name,colour\na,red", "line 2: colour: unknown"),
         ("name,url,http\na,b,c", "another column"),
     ):

@@ -23,7 +23,9 @@ CELL_CHARACTERS_MAX = 16 << 20
 _SNIFFED_CHARACTERS_MAX = 256  # the sniffer's time grows much faster than its input
 _ANY_DELIMITER = "".join(DELIMITERS)
 _DECLARED = re.compile(r"sep=(.)\n")  # the first line in which Excel is told the delimiter
-_TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum):?")  # as spreadsheets label it
+TYPE_LINE = re.compile(r"#TYPE \S+\n")  # Windows PowerShell writes this above the header
+# As spreadsheets label the sum of the rows.
+_TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt|Totaal|Totale):?")
 # Maps words in the errors of `csv` to their causes.
 _CAUSES = {
     "end of data": "an opening quote is never closed",
@@ -66,6 +68,8 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
     lines = _Lines(text)
     filled = (line for line in lines if line.strip(f'{_ANY_DELIMITER}{delimiter}" \n'))
     first = next(filled, "")
+    if TYPE_LINE.fullmatch(first):
+        first = next(filled, "")
     if declared := _DECLARED.fullmatch(first):
         delimiter, first = delimiter or declared[1], next(filled, "")
     if not first:
@@ -84,6 +88,12 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
     # A header with one name shows no delimiter, and may be a title above the real header. A bar
     # raises no doubt, because ids such as "auth0|123" contain it.
     doubtful = ";\t" if is_guessed and len(cells) == 1 else ""
+    if doubtful and re.search("[,;\t]", cells[0]):
+        raise InvalidArgument(
+            f"line {number}",
+            "the whole header is in quotes, as when a spreadsheet has put each row into one cell; "
+            "split the rows into columns, or give --delimiter if this is really one name",
+        )
     header = _header(number, cells)
     # A title may have as many cells as the table. Then only its words and the gap below it tell.
     title_end = lines.number if " " in first.strip() else None

@@ -22,7 +22,8 @@ from spillway.client.errors import InvalidArgument
 
 # Unquoted, these may separate columns. A bar does not, because ids such as "auth0|123" contain it.
 _OTHER_DELIMITER = re.compile(r"[;\t]")
-_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b]")
+_ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
 _JSON = re.compile(r'\s*(?:\[|\{\s*")')
 
 
@@ -90,7 +91,8 @@ def _in_line(number: int, line: str) -> str:
         cells = next(csv.reader([cell], strict=True)) or [""]
     except csv.Error:
         cells = []
-    if len(cells) != 1 or (not is_quoted and _OTHER_DELIMITER.search(cell)):
+    is_csv = csv_rows.TYPE_LINE.fullmatch(line) or (not is_quoted and _OTHER_DELIMITER.search(cell))
+    if len(cells) != 1 or is_csv:
         raise InvalidArgument(
             f"line {number}",
             "expected one id on the line; for CSV with a header, select the id column with "
@@ -105,5 +107,11 @@ def _checked(number: int, text: str) -> str:
             f"line {number}",
             f"the id contains the control character {found[0]!r}: save the file as UTF-8, or give "
             "that id with --key",
+        )
+    if _ROUNDED_OR_FORMULA.fullmatch(text):
+        raise InvalidArgument(
+            f"line {number}",
+            f"a spreadsheet has saved the id as a rounded number or a formula, {text}: export the "
+            "ids again as plain text, or give that id with --key",
         )
     return text

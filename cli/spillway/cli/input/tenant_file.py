@@ -28,8 +28,8 @@ from spillway.contract.policy import FIELDS, TABLE
 # JSON begins with an object, or with an array that is empty or has objects. No TOML does.
 _JSON = re.compile(rb"\s*(\{|\[\s*[{\]])")
 # TOML begins with a comment, a table or `key =`, or it is empty. No CSV does, except for the first
-# line "sep=;", in which Excel names the delimiter.
-_TOML = re.compile(rb"(?!\s*sep=.\r?\n)\s*(#|\[|[\w\"'. -]+=|$)")
+# lines "sep=;" of Excel and "#TYPE" of PowerShell.
+_TOML = re.compile(rb"(?!\s*(sep=.|#TYPE \S+)\r?\n)\s*(#|\[|[\w\"'. -]+=|$)")
 # Maps the other accepted names of columns to the canonical ones.
 _COLUMNS = {
     "tenant": "name",
@@ -54,6 +54,20 @@ class Entry(NamedTuple):
     # changes every field that has a value other than its default.
     mask: tuple[str, ...]
     rows: dict[str, str]  # the place of each subscription that has a row of its own
+
+
+class _SavedCell(Cell):
+    """A cell as a spreadsheet has saved it, in the number format of its user's country."""
+
+    __slots__ = ()
+
+    def read_as(self, kind: type | tuple[type, ...]) -> Any:
+        if kind not in (str, bool) and re.fullmatch(r"[1-9]\d{0,2}\.\d{3}", self):
+            whole = self.replace(".", "")
+            raise ValueError(
+                f"'{self}' may mean {whole}; write that, or {self}0 if the point is a decimal point"
+            )
+        return super().read_as(kind)
 
 
 def tenants_in(file: IO[bytes], delimiter: str = "") -> Iterator[Entry]:
@@ -168,7 +182,7 @@ def _csv_tables(text: Utf8Reader, delimiter: str) -> Iterator[tuple[str, Any]]:
             for column, cell in row.items():
                 if cell := cell.strip():
                     # The parser converts a Cell to the type of its field, which CSV cannot express.
-                    _put(table, line, column, Cell(cell))
+                    _put(table, line, column, _SavedCell(cell))
             if "name" not in table:
                 raise InvalidArgument(
                     f"line {line}: name",

@@ -142,7 +142,10 @@ def _typed(kind: type | tuple[type, ...], what: str) -> Parse:
 
     def parsed(path: str, value: Any) -> Any:
         if isinstance(value, Cell):
-            value = value.read_as(kind)
+            try:
+                value = value.read_as(kind)
+            except ValueError as error:
+                raise InvalidArgument(path, str(error)) from None
         if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
             raise _wrong_type(path, value, what)
         return value

@@ -45,7 +45,7 @@ def texts_of(chunks: Iterable[bytes]) -> Iterator[str]:
     because anything else would be a guess. Raises NotText."""
     line = 1
     try:
-        texts, _ = webencodings.iter_decode(chunks, webencodings.UTF8, errors="strict")
+        texts, encoding = webencodings.iter_decode(chunks, webencodings.UTF8, errors="strict")
         for text in texts:
             # UTF-32, and UTF-16 without a mark, can decode without an error, but to other text.
             if (place := text.find("\0")) >= 0:
@@ -54,9 +54,20 @@ def texts_of(chunks: Iterable[bytes]) -> Iterator[str]:
                     "it has a NUL character, as in UTF-32, UTF-16 without a byte-order mark, or "
                     "binary data; save the file as UTF-8 text",
                 )
+            # The bytes of CRLF in UTF-8 decode to this code point, which Unicode has not assigned.
+            if encoding.name == "utf-16le" and (place := text.find("\u0a0d")) >= 0:
+                raise NotText(
+                    line + text.count("\n", 0, place),
+                    "the file begins as UTF-16, but text in another encoding was appended; write "
+                    "all of it again as UTF-8",
+                )
             yield text
             line += text.count("\n")
     except UnicodeDecodeError as error:
+        if line == 1 and error.object.startswith(b"PK\3\4"):
+            raise NotText(
+                1, "it is a workbook or a ZIP archive; save the sheet as CSV, or unpack the archive"
+            ) from None
         raise NotText(
             line + error.object[: error.start].decode(error.encoding).count("\n"),
             f"it is not {error.encoding.upper()} text; save the file as UTF-8, or unpack it if it "
@@ -119,6 +130,10 @@ def parse_json(text: str, **options: Any) -> Any:
         return json.loads(text, parse_int=_integer, **options)
     except RecursionError:
         raise ValueError("arrays or objects are nested too deep") from None
+    except json.JSONDecodeError as error:
+        if lookalike := _LOOKALIKES.get(text[error.pos : error.pos + 1]):
+            raise ValueError(f"line {error.lineno} has {lookalike}; type a plain one") from None
+        raise
 
 
 def _integer(digits: str) -> int:

@@ -10,6 +10,7 @@ from spillway.client.errors import InvalidArgument
     [
         ('{"data": {"rules": []}}\n{"data": {"rules": []}}', "into one JSON list"),
         ("Event Name,Property Name\nSold,sku\n", "instead of CSV or YAML"),
+        ('{"on_violation":\n\u201chold\u201d}', "line 2 has a typographic quote"),
     ],
 )
 def test_an_export_that_is_not_json_is_refused_with_its_remedy(tmp_path, text, remedy):
