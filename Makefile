@@ -30,7 +30,7 @@ run: venv  ## run a node, a dispatcher and the console on loopback, with data in
 demo: venv  ## run a company's day: 20,000 events to failing tools, a killed node, an erasure, a replay from the archive
 	@$(PY) -m demo $(ARGS)
 
-test: dev  ## run the quick tests, in about 3 minutes (ARGS="-k name" to choose; STAGES=quick leaves out those that CI runs compiled)
+test: dev  ## run the quick tests, in about 2 minutes (ARGS="-k name" to choose; STAGES=quick leaves out those that CI runs compiled)
 	@$(PYTEST) --tier=quick $(STAGES:%=--stage=%) $(ARGS)
 
 ##@ Change the code
