@@ -221,6 +221,12 @@ def test_only_the_header_decides_the_delimiter(
     assert [json.loads(one.payload) for one in records(file, Form.TABLE, {})] == [wanted]
 
 
+def test_rounded_ids_are_refused_before_they_make_rows_duplicates(tmp_path: Path) -> None:
+    (file := tmp_path / "file").write_text("id,size\n7,1E+16\n3.91E+16,1\n")
+    with pytest.raises(InvalidArgument, match=r"line 3: .* rounded"):
+        list(records(file, Form.TABLE, {"id": "id"}))
+
+
 def test_toml_with_cr_line_endings_is_refused_for_them(tmp_path: Path) -> None:
     """The parser's own error would point at a line that looks right."""
     (file := tmp_path / "file").write_bytes(b'[[destination]]\rname = "a"\r')

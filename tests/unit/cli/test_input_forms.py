@@ -212,6 +212,7 @@ def test_tenants_as_csv() -> None:
         ("Our customers,2030\nname,url\na,b", "line 2: name: missing.* first row"),
         ("name,weight\na,much", "line 2: weight: 'much'"),
         ("name;weight\n1.000;1.000", "line 2: weight: '1.000' may mean 1000"),
+        ("name\n9.91214E+15", "line 2: name: .* rounded"),
         ("name,colour\na,red", "line 2: colour: unknown"),
         ("name,url,http\na,b,c", "another column"),
     ):

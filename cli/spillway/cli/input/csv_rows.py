@@ -24,6 +24,7 @@ _SNIFFED_CHARACTERS_MAX = 256  # the sniffer's time grows much faster than its i
 _ANY_DELIMITER = "".join(DELIMITERS)
 _DECLARED = re.compile(r"sep=(.)\n")  # the first line in which Excel is told the delimiter
 TYPE_LINE = re.compile(r"#TYPE \S+\n")  # Windows PowerShell writes this above the header
+_ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
 # As spreadsheets label the sum of the rows.
 _TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt|Totaal|Totale):?")
 # Maps words in the errors of `csv` to their causes.
@@ -120,6 +121,17 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
             yield found
             found = []
         lines.has_run_out = False
+
+
+def refuse_spoiled_id(where: str, text: str) -> None:
+    """Raises InvalidArgument for an id that a spreadsheet has changed. Rounding makes different
+    ids equal."""
+    if _ROUNDED_OR_FORMULA.fullmatch(text):
+        raise InvalidArgument(
+            where,
+            f"a spreadsheet has saved an id as a rounded number or a formula, {text}; export the "
+            "ids again as plain text",
+        )
 
 
 def _sniffed(header: str) -> str:

@@ -23,7 +23,6 @@ from spillway.client.errors import InvalidArgument
 # Unquoted, these may separate columns. A bar does not, because ids such as "auth0|123" contain it.
 _OTHER_DELIMITER = re.compile(r"[;\t]")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b]")
-_ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
 _JSON = re.compile(r'\s*(?:\[|\{\s*")')
 
 
@@ -108,10 +107,5 @@ def _checked(number: int, text: str) -> str:
             f"the id contains the control character {found[0]!r}: save the file as UTF-8, or give "
             "that id with --key",
         )
-    if _ROUNDED_OR_FORMULA.fullmatch(text):
-        raise InvalidArgument(
-            f"line {number}",
-            f"a spreadsheet has saved the id as a rounded number or a formula, {text}: export the "
-            "ids again as plain text, or give that id with --key",
-        )
+    csv_rows.refuse_spoiled_id(f"line {number}", text)
     return text

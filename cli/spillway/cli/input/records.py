@@ -18,7 +18,7 @@ from typing import Any
 
 import msgspec
 import typer
-from spillway.cli.input.csv_rows import rows
+from spillway.cli.input.csv_rows import refuse_spoiled_id, rows
 from spillway.cli.input.files import Utf8Reader, Value, values
 from spillway.cli.input.resume import NumberedRecord, Source, batches
 from spillway.cli.options.shared import moment, seconds
@@ -325,4 +325,6 @@ def _field(where: str, found: Any, path: str) -> str:
             if found is None
             else f"the field {path!r} is not a string or a number",
         )
+    if isinstance(found, str):
+        refuse_spoiled_id(where, found)
     return _text(found)

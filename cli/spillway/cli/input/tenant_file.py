@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import IO, Any, NamedTuple, cast
 
-from spillway.cli.input.csv_rows import rows
+from spillway.cli.input.csv_rows import refuse_spoiled_id, rows
 from spillway.cli.input.files import Utf8Reader, values
 from spillway.client.errors import InvalidArgument
 from spillway.client.files.policy_file import Cell, parse_subscription, parse_tenant
@@ -189,6 +189,7 @@ def _csv_tables(text: Utf8Reader, delimiter: str) -> Iterator[tuple[str, Any]]:
                     "missing; the first row must be the header, with a column `name`, and every "
                     "other row needs a value in it",
                 )
+            refuse_spoiled_id(f"line {line}: name", str(table["name"]))
             if "target" not in table and any(_key_of(column) == "target" for column in row):
                 raise InvalidArgument(
                     f"line {line}: target", "missing; fill in a target, or remove the row"

@@ -54,6 +54,7 @@ def texts_of(chunks: Iterable[bytes]) -> Iterator[str]:
                     "it has a NUL character, as in UTF-32, UTF-16 without a byte-order mark, or "
                     "binary data; save the file as UTF-8 text",
                 )
+
             # The bytes of CRLF in UTF-8 decode to this code point, which Unicode has not assigned.
             if encoding.name == "utf-16le" and (place := text.find("\u0a0d")) >= 0:
                 raise NotText(
