@@ -40,6 +40,13 @@ WATCH_PERIOD_SECONDS = 0.05
 # A change of a node is repeated for this long. An attempt without a quorum takes longer, so its
 # error reaches the client without a second wait.
 HANDOVER_SECONDS = 4.0
+type _NodeResponse = (
+    pb.DrainNodeResponse
+    | pb.UndrainNodeResponse
+    | pb.RemoveNodeResponse
+    | pb.DemoteNodeResponse
+    | pb.PromoteNodeResponse
+)
 _STATES = {
     d.STAYS: pb.NODE_STATE_ACTIVE,
     d.DRAINS: pb.NODE_STATE_DRAINING,
@@ -234,15 +241,9 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         """See cluster_service.proto."""
         return await self._leave(request, pb.RemoveNodeResponse(), d.GONE, context)
 
-    async def _leave[
-        Response: (
-            pb.DrainNodeResponse,
-            pb.UndrainNodeResponse,
-            pb.RemoveNodeResponse,
-            pb.DemoteNodeResponse,
-            pb.PromoteNodeResponse,
-        )
-    ](self, request: Any, response: Response, leaving: int, context: Any) -> Response:
+    async def _leave[Response: _NodeResponse](
+        self, request: Any, response: Response, leaving: int, context: Any
+    ) -> Response:
         """Has the meta group's leader set whether a node stays, drains or is gone."""
         check_name("node_id", request.node_id)
         change = partial(self._joining.leave, request.node_id, leaving)
@@ -260,28 +261,14 @@ class ClusterService(cluster_service_pb2_grpc.ClusterServiceServicer):
         """See cluster_service.proto."""
         return await self._set_demoted(request, pb.PromoteNodeResponse(), context, demoted=False)
 
-    async def _set_demoted[
-        Response: (
-            pb.DrainNodeResponse,
-            pb.UndrainNodeResponse,
-            pb.RemoveNodeResponse,
-            pb.DemoteNodeResponse,
-            pb.PromoteNodeResponse,
-        )
-    ](self, request: Any, response: Response, context: Any, *, demoted: bool) -> Response:
+    async def _set_demoted[Response: _NodeResponse](
+        self, request: Any, response: Response, context: Any, *, demoted: bool
+    ) -> Response:
         check_name("node_id", request.node_id)
         change = partial(self._demotions.order, request.node_id, demoted)
         return await self._change_node(request, response, context, change)
 
-    async def _change_node[
-        Response: (
-            pb.DrainNodeResponse,
-            pb.UndrainNodeResponse,
-            pb.RemoveNodeResponse,
-            pb.DemoteNodeResponse,
-            pb.PromoteNodeResponse,
-        )
-    ](
+    async def _change_node[Response: _NodeResponse](
         self, request: Any, response: Response, context: Any, change: Callable[[], Awaitable[None]]
     ) -> Response:
         """Calls `change` if this process leads the meta group, and otherwise forwards the request.
