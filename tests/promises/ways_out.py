@@ -183,6 +183,7 @@ class Requests(WayOut):
 
     def open(self, stage):
         super().open(stage)
+        self._responding = threading.Lock()  # Each request has a thread, and they share the counts.
         self._forget_requests()
         self._listen()
         for tenant in self.tenants:
@@ -216,12 +217,13 @@ class Requests(WayOut):
         self._failures = [500]
 
     def _respond(self, tenant, headers, body):
-        self._requests[tenant].append(headers + body)
         names = names_in(body)
-        if events.STEPS[0].name in names and self._failures:
-            return self._failures.pop()
-        self._arrived[tenant] += names
-        self.acknowledged[tenant] += len(names)
+        with self._responding:
+            self._requests[tenant].append(headers + body)
+            if events.STEPS[0].name in names and self._failures:
+                return self._failures.pop()
+            self._arrived[tenant] += names
+            self.acknowledged[tenant] += len(names)
         return 200
 
 
