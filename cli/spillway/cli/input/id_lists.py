@@ -23,6 +23,8 @@ from spillway.client.errors import InvalidArgument
 # Unquoted, these may separate columns. A bar does not, because ids such as "auth0|123" contain it.
 _OTHER_DELIMITER = re.compile(r"[;\t]")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u200b]")
+# PowerShell and the shells of databases draw this below the heading of a table.
+_RULE = re.compile(r"[+|]?-[-+| ]*")
 _JSON = re.compile(r'\s*(?:\[|\{\s*")')
 
 
@@ -85,6 +87,12 @@ def _in_json(text: str) -> list[str]:
 
 def _in_line(number: int, line: str) -> str:
     cell = line.strip().rstrip(",; \t")  # spreadsheets save emptied columns
+    if _RULE.fullmatch(cell):
+        raise InvalidArgument(
+            f"line {number}",
+            "this is the rule of a printed table, whose heading would be taken for an id; save "
+            "only the ids, as `Select-Object -ExpandProperty` does in PowerShell",
+        )
     is_quoted = cell.startswith('"')
     try:
         cells = next(csv.reader([cell], strict=True)) or [""]

@@ -16,6 +16,7 @@ import webencodings
 from spillway.contract.json_depth import check_depth
 
 CR_LINE_ENDINGS = "the file has CR line endings; save it with LF or CRLF line endings"
+_END_OF_FILE = "\x1a"
 # Web pages and word processors put these in place of plain spaces and quotes.
 _LOOKALIKES = {
     "\u00a0": "a no-break space",
@@ -43,7 +44,7 @@ def text_of(content: bytes) -> str:
 def texts_of(chunks: Iterable[bytes]) -> Iterator[str]:
     """Decodes a file by its byte-order mark, while it arrives. Without a mark it must be UTF-8,
     because anything else would be a guess. Raises NotText."""
-    line = 1
+    line, held = 1, ""
     try:
         texts, encoding = webencodings.iter_decode(chunks, webencodings.UTF8, errors="strict")
         for text in texts:
@@ -62,7 +63,10 @@ def texts_of(chunks: Iterable[bytes]) -> Iterator[str]:
                     "the file begins as UTF-16, but text in another encoding was appended; write "
                     "all of it again as UTF-8",
                 )
-            yield text
+            # Windows' `copy` ends a file with Ctrl-Z, so that is text only if something follows it.
+            text, held = held + text, _END_OF_FILE if text.endswith(_END_OF_FILE) else ""
+            if text := text.removesuffix(held):
+                yield text
             line += text.count("\n")
     except UnicodeDecodeError as error:
         if line == 1 and error.object.startswith(b"PK\3\4"):
