@@ -285,7 +285,7 @@ class ClosesGapsAtOnce(Leases):
 class KeepsLeaseAfterExpiry(Leases):
     """Counts an expiry, but keeps the lease."""
 
-    def expire(self, expire: Expire, effects: Effects) -> None:
+    def expire(self, expire: Expire, attempts: int, effects: Effects) -> None:
         queue = self.live.get(expire.token)
         if queue is not None and queue.deadline <= effects.now_ms:
             queue.counters.expired += 1
@@ -296,10 +296,10 @@ class KeepsLeaseAfterExpiry(Leases):
 class ExpiresEarly(Leases):
     """Ends a lease before its time is over."""
 
-    def expire(self, expire: Expire, effects: Effects) -> None:
+    def expire(self, expire: Expire, attempts: int, effects: Effects) -> None:
         if expire.token in self.live:
             self.live[expire.token].deadline = 0
-        super().expire(expire, effects)
+        super().expire(expire, attempts, effects)
 
 
 class ClockGoesBack(Shard):

@@ -8,6 +8,7 @@ A consumer limits messages and bytes in all, but each Lease stream takes credit 
   total.
 - Credit that comes back with a settlement goes first to nodes that have used theirs up, no matter
   which node delivered the message.
+- A node that says that a quiet tenant waits is *urgent*, and gets the next credit out of turn.
 - If a node has used up its credit while another's lies idle, the idle credit is withdrawn and
   moves. If there are fewer messages of credit than nodes, the credit goes round, so that no node
   waits much longer than CYCLE_SECONDS.
@@ -49,6 +50,9 @@ DWELL_SECONDS_MIN = 0.002
 _ALL = 1 << 63  # more credit than there can be
 # With this many nodes or processes, consumers ask them to say when they are dry.
 HINTS_FROM = 5
+# After this many gifts out of turn, one follows in turn. A node with ever new tenants would
+# otherwise starve the others.
+JUMPS_MAX = 3
 SPARE_FACTOR = 4  # from this many messages of credit per node on, an idle node keeps one
 
 
@@ -74,10 +78,12 @@ class _Account:
         "messages",
         "reserved",
         "rest",
+        "rested",
         "resting_bytes",
         "resting_messages",
         "resting_until",
         "turn",
+        "urgent",
         "withdrawn_at",
     )
 
@@ -86,6 +92,7 @@ class _Account:
         self.bytes = 0
         self.eligible = True  # False if `prefer` has left it out
         self.dry = False
+        self.urgent = False
         self.reserved = True  # whether it keeps a reserve while it is dry
         # Since when it has been out of credit, or None if it has some.
         self.hungry_since: float | None = now
@@ -94,6 +101,8 @@ class _Account:
         self.bytes_turn = turn  # the same for bytes
         self.rest = REST_SECONDS  # how long credit that is withdrawn from it rests
         self.withdrawn_at = now  # when credit was last withdrawn
+        # Whether that was to rest. Otherwise the total has shrunk, and no rest would have helped.
+        self.rested = True
         self.crossed_at = now  # when a delivery last crossed a withdrawal
         # Credit that was withdrawn, but that a delivery which crossed the withdrawal may still use.
         self.resting_messages = 0
@@ -115,6 +124,7 @@ class CreditSplitter[Node]:
         self.bytes_out = 0
         self._accounts: dict[Node, _Account] = {}
         self._turn = 0
+        self._jumps = 0  # gifts in a row to urgent nodes
 
     def __repr__(self) -> str:
         nodes = ", ".join(f"{node}: {account.messages}" for node, account in self._accounts.items())
@@ -149,6 +159,12 @@ class CreditSplitter[Node]:
             account.dry, account.reserved = dry, True
             account.hungry_since, account.active_at = None, now
 
+    def urged(self, node: Node) -> None:
+        """Notes that a node has asked for the next credit."""
+        account = self._accounts.get(node)
+        if account is not None and account.messages <= 0:
+            account.urgent = True
+
     def delivered(self, node: Node, messages: int, bytes: int, now: float) -> None:
         """Notes what a node delivered."""
         self.messages_out += messages
@@ -159,7 +175,7 @@ class CreditSplitter[Node]:
         account.messages -= messages
         account.bytes -= bytes
         account.active_at = now
-        if account.messages < 0:
+        if account.messages < 0 and account.rested:
             # The delivery crossed a withdrawal, which therefore brought less. It may have been an
             # earlier one than the last, so the time since the last one may be too short.
             longer = 2 * account.rest if account.resting_until <= now else account.rest
@@ -334,7 +350,7 @@ class CreditSplitter[Node]:
                 break
             amount = min(lacking, account.messages)
             account.messages -= amount
-            account.withdrawn_at = now
+            account.withdrawn_at, account.rested = now, False
             lacking -= amount
         lacking = -self.free_bytes if self.bytes_max > 0 else _ALL
         for account in (
@@ -346,7 +362,7 @@ class CreditSplitter[Node]:
                 break
             amount = min(lacking, account.bytes)
             account.bytes -= amount
-            account.withdrawn_at = now
+            account.withdrawn_at, account.rested = now, False
             lacking -= amount
 
     def _keep_reserves(self, dry: list[_Account], eligible: list[_Account], now: float) -> None:
@@ -394,7 +410,12 @@ class CreditSplitter[Node]:
         if free <= 0:
             return
         share = max(1, self.messages_max // len(eligible))
-        order = sorted(eligible, key=lambda account: (account.messages, account.turn))
+        may_jump = self._jumps < JUMPS_MAX
+        order = sorted(
+            eligible,
+            key=lambda account: (account.messages, not (may_jump and account.urgent), account.turn),
+        )
+        self._jumps = self._jumps + 1 if may_jump and order[0].urgent else 0
         for account, amount in zip(
             order, _level_up([account.messages for account in order], free), strict=True
         ):
@@ -402,6 +423,7 @@ class CreditSplitter[Node]:
             if amount and (account.messages * 2 <= share or amount * 4 >= share):
                 account.messages += amount
                 account.active_at = now
+                account.urgent = False
                 self._turn += 1
                 account.turn = self._turn
 
@@ -475,6 +497,7 @@ def _withdraw_and_rest(account: _Account, messages: int, bytes: int, now: float)
     account.resting_bytes += bytes
     account.resting_until = now + account.rest
     account.withdrawn_at = account.active_at = now
+    account.rested = True
 
 
 def _has_spare_credit(account: _Account, floor: int, floor_bytes: int) -> bool:

@@ -20,6 +20,9 @@ UNSURE, ANSWERED, UNTRIED = range(3)
 # Begins the reason if the operator's own program (`http.relay`) has failed. The reason that the
 # failure would have at any other receiver follows it.
 RELAY_UNAVAILABLE = "relay unavailable"
+# The reasons of a release and of an extension that nodes act on; see `Settlement` in
+# queue_service.proto.
+UNSEEN, ACCOUNTABLE = "unseen", "accountable"
 # How the dispatcher's reasons begin.
 _OF_REQUESTS = (
     "HTTP ",

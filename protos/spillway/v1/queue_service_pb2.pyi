@@ -511,6 +511,7 @@ class Subscribe(_message.Message):
     UID_TAGS_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
     RELAY_TO_FIELD_NUMBER: _builtins.int
+    ISOLATES_FIELD_NUMBER: _builtins.int
     consumer: _builtins.str
     """The consumer's display name, also used by Explain; up to 255 bytes."""
     run_messages_max: _builtins.int
@@ -562,6 +563,12 @@ class Subscribe(_message.Message):
     briefly subscribes to that process on the consumer's behalf, without taking leases. This closes
     the session's dead streams there, and releases their lost leases. An unknown id is ignored.
     Since 0.7.0.
+    """
+    isolates: _builtins.bool
+    """With a session: the consumer finds out which message crashes it, so that the others that it
+    holds lose no attempt. Its expired leases then count no attempt, unless it has extended them
+    with the reason "accountable". A message that was in two expired leases comes as a `suspect`.
+    Since 0.9.0.
     """
     @_builtins.property
     def destinations(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -621,10 +628,11 @@ class Subscribe(_message.Message):
         uid_tags: _builtins.bool = ...,
         zone: _builtins.str = ...,
         relay_to: _builtins.str = ...,
+        isolates: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["credit", b"credit", "lease_duration", b"lease_duration", "release_after", b"release_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "relay_to", b"relay_to", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consumer", b"consumer", "credit", b"credit", "destinations", b"destinations", "endpoints", b"endpoints", "held", b"held", "hints", b"hints", "http_only", b"http_only", "isolates", b"isolates", "lease_duration", b"lease_duration", "local_only", b"local_only", "on_demand", b"on_demand", "relay_to", b"relay_to", "release_after", b"release_after", "reopened", b"reopened", "run_messages_max", b"run_messages_max", "session", b"session", "stream", b"stream", "streams_open", b"streams_open", "uid_tags", b"uid_tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -664,6 +672,7 @@ class Credit(_message.Message):
 
     MESSAGES_FIELD_NUMBER: _builtins.int
     BYTES_FIELD_NUMBER: _builtins.int
+    RUN_MESSAGES_MAX_FIELD_NUMBER: _builtins.int
     messages: _builtins.int
     """Number of messages. Each delivered message uses one."""
     bytes: _builtins.int
@@ -671,15 +680,18 @@ class Credit(_message.Message):
     is sent, so that a large message cannot get stuck. Without `local_only`, credit moves between
     nodes, and up to twice as many bytes may come meanwhile.
     """
+    run_messages_max: _builtins.int
+    """If set, replaces the subscription's `run_messages_max` from now on. Since 0.9.0."""
     def __init__(
         self,
         *,
         messages: _builtins.int = ...,
         bytes: _builtins.int = ...,
+        run_messages_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "messages", b"messages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "messages", b"messages", "run_messages_max", b"run_messages_max"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -702,6 +714,8 @@ class LeaseResponse(_message.Message):
     TAKES_ACKS_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
     REST_MS_FIELD_NUMBER: _builtins.int
+    REVOKED_FIELD_NUMBER: _builtins.int
+    URGENT_FIELD_NUMBER: _builtins.int
     draining: _builtins.bool
     """The node is stopping and gives no more leases over this stream. Settle what you hold, and
     subscribe at another node.
@@ -726,6 +740,10 @@ class LeaseResponse(_message.Message):
     """On demand: the node is busy, and grants no lease until its next round, which begins in this many
     milliseconds. Demands and settlements lose no time if they arrive just before that. Since 0.8.0.
     """
+    urgent: _builtins.bool
+    """With `local_only`: a tenant without a backlog waits here, and the stream has no credit. Give
+    this node the next credit, ahead of the others. Since 0.9.0.
+    """
     @_builtins.property
     def runs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedRun]:
         """New leases, each with its messages."""
@@ -748,6 +766,12 @@ class LeaseResponse(_message.Message):
         before a result has come, repeat those settlements. Since 0.8.0.
         """
 
+    @_builtins.property
+    def revoked(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldLease]:
+        """Leases of this session that have ended without a settlement, as by a purge. Begin none of their
+        messages. Since 0.9.0.
+        """
+
     def __init__(
         self,
         *,
@@ -762,10 +786,12 @@ class LeaseResponse(_message.Message):
         takes_acks: _builtins.bool = ...,
         acked: _abc.Iterable[Global___AckResponse] | None = ...,
         rest_ms: _builtins.int = ...,
+        revoked: _abc.Iterable[Global___HeldLease] | None = ...,
+        urgent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "dry", b"dry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "acked", b"acked", "draining", b"draining", "dry", b"dry", "heartbeat_ms", b"heartbeat_ms", "on_demand", b"on_demand", "ready", b"ready", "rest_ms", b"rest_ms", "runs", b"runs", "takes_acks", b"takes_acks", "unused", b"unused", "wanted", b"wanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_dry", b"_dry", "acked", b"acked", "draining", b"draining", "dry", b"dry", "heartbeat_ms", b"heartbeat_ms", "on_demand", b"on_demand", "ready", b"ready", "rest_ms", b"rest_ms", "revoked", b"revoked", "runs", b"runs", "takes_acks", b"takes_acks", "unused", b"unused", "urgent", b"urgent", "wanted", b"wanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__dry: _TypeAlias = _typing.Literal["dry"]  # noqa: Y015
     _WhichOneofArgType__dry: _TypeAlias = _typing.Literal["_dry", b"_dry"]  # noqa: Y015
@@ -826,6 +852,7 @@ class LeasedRun(_message.Message):
     PROBE_FIELD_NUMBER: _builtins.int
     MERGES_FIELD_NUMBER: _builtins.int
     SKIPS_PICKUP_FIELD_NUMBER: _builtins.int
+    SUSPECT_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The queue's shard; send it back with each settlement."""
     fencing_token: _builtins.int
@@ -860,8 +887,8 @@ class LeasedRun(_message.Message):
     version.
     """
     awaited: _builtins.bool
-    """On demand: other messages are known to wait for the end of this lease, so its settlement should
-    not be held back. Since 0.8.0.
+    """On demand, or with `isolates`: other messages are known to wait for the end of this lease, so
+    its settlement should not be held back. Since 0.8.0.
     """
     probe: _builtins.bool
     """On demand: the lease tests a circuit breaker that has tripped, so no further leases follow
@@ -875,6 +902,12 @@ class LeasedRun(_message.Message):
     """In a bundle: the destination's bundles usually go to the consumers that merge them, but this one
     does not. That is most often because its tenant fails, so its failure says nothing about the
     destination. Since 0.8.0.
+    """
+    suspect: _builtins.bool
+    """With `isolates`: the run's only message may have crashed its consumers. Wait until you hold no
+    other lease, extend this one with the reason "accountable", and handle the message alone once
+    that is confirmed. If the lease expires then, its earlier expiries count as attempts, too.
+    Since 0.9.0.
     """
     @_builtins.property
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeasedMessage]:
@@ -906,10 +939,11 @@ class LeasedRun(_message.Message):
         probe: _builtins.bool = ...,
         merges: _builtins.bool = ...,
         skips_pickup: _builtins.bool = ...,
+        suspect: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["gap", b"gap"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "merges", b"merges", "messages", b"messages", "probe", b"probe", "shard", b"shard", "skips_pickup", b"skips_pickup", "tenant", b"tenant"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited", b"awaited", "destination", b"destination", "destination_revision", b"destination_revision", "endpoint", b"endpoint", "expire_unix_ms", b"expire_unix_ms", "fencing_token", b"fencing_token", "followers", b"followers", "gap", b"gap", "key", b"key", "lane", b"lane", "lease_ms", b"lease_ms", "merges", b"merges", "messages", b"messages", "probe", b"probe", "shard", b"shard", "skips_pickup", b"skips_pickup", "suspect", b"suspect", "tenant", b"tenant"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1043,7 +1077,10 @@ class Settlement(_message.Message):
     """What happened to the message."""
     reason: _builtins.str
     """RETRY, THROTTLED, DOWN, REJECT, SKIP, HOLD: a human-readable reason. Up to 1024 bytes; the rest
-    is cut off. Control characters become spaces.
+    is cut off. Control characters become spaces. For RELEASE, "unseen" says that no handler has
+    seen the message, which then keeps its turn and uses up no rate limit. For EXTEND,
+    "accountable" says that an expiry is the fault of the first unsettled message; see
+    `Subscribe.isolates`.
     """
     status: _builtins.int
     """For the delivery log: the HTTP status of the response, up to 999; 0 if there was none. Since

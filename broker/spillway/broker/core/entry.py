@@ -317,6 +317,8 @@ class Notes(Operation):
     # From here on, fields need level 9. This one has the positions of the `dead_purges` that a
     # quota has caused, and no operator.
     evicted: list[int] = []
+    # By token, for how many attempts an expiry counts, if that is not one.
+    expiry_attempts: dict[int, Count] = {}
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

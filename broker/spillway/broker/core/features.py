@@ -41,6 +41,7 @@ ARCHIVES = 9  # the meta group's command `PutArchive`, and its rows
 ENDPOINT_STEPS = 9
 RANDOM_EXTERNAL_IDS = 9  # older leaders would replace the external id of an AWS role
 CUSTOMER_CHOICES = 9  # rows of tenant settings of version 4
+EXPIRY_ATTEMPTS = 9  # `Notes.expiry_attempts` in entries of shards
 
 
 class Range(NamedTuple):

@@ -74,6 +74,7 @@ from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.process_parts import ProcessParts
 from spillway.broker.runtime.replica.shard import Replica
 from spillway.broker.runtime.replica.shards import Shards
+from spillway.broker.runtime.requests.lease_buffers import LeaseStreams
 from spillway.broker.runtime.requests.load import Load
 from spillway.broker.runtime.validation.mapping_checks import MappingChecks
 from spillway.broker.runtime.validation.plan_checks import AskChild, PlanChecks
@@ -219,6 +220,7 @@ class Node:
             lambda: self.disk_share.spare_of_replica,
             lambda name, size: self.retained_room.bytes_max(name, size),
             unscheduled,
+            LeaseStreams(),
         )
 
         # Leases, storage quotas, and what nodes report to each other of them Without this source,
@@ -246,6 +248,7 @@ class Node:
             self.on_demand,
             rounds,
             self.expansion_job,
+            self._shared.lease_streams,
         )
         self.network = Network(members, links, self.reroute, scheduler)
         self.backlog_sizes = BacklogSizes(shards, meta, context.spare_time)

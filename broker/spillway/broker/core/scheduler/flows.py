@@ -505,10 +505,12 @@ class Consumer:
         "bytes",
         "expired",
         "group",
+        "isolates",
         "lease_ms",
         "leased",
         "messages",
         "name",
+        "offered",
         "run_messages_max",
         "session",
         "silent_until",
@@ -524,6 +526,7 @@ class Consumer:
         self.session = session  # stays the same when it reconnects
         self.run_messages_max = run_messages_max  # 0: the destination's policy
         self.lease_ms = lease_ms  # 0: the destination's policy
+        self.isolates = False  # whether it handles suspects alone; see `core.suspects`
         self.bundle: BundleDemand | None = None
         # The runtime's `LeaseBuffer`, to which its runs are sent. The scheduler never reads it.
         self.sink: object = None
@@ -532,6 +535,7 @@ class Consumer:
         self.messages = 0
         self.bytes = 0
         self.active = False  # is in its group's rotation
+        self.offered = False  # has got credit since `work_stealing` last looked, and no lease since
         self.leased = 0  # leases of this process's shards that are out
         # Queues whose lease it has let expire, until they are picked again.
         self.expired: set[QueueName] | None = None
@@ -578,6 +582,7 @@ class ConsumerGroup:
         "heap",
         "internal",
         "names",
+        "newcomer",
         "on_demand",
         "patterns",
         "probers",
@@ -586,6 +591,7 @@ class ConsumerGroup:
         "rotation",
         "spare",
         "taken",
+        "urged",
         "usual_ms",
         "variance",
         "virtual",
@@ -618,6 +624,9 @@ class ConsumerGroup:
         # for.
         self.spare = 0
         self.taken = 0  # credit that leases use
+        # The last tenant that got work when it had none, until it gets a lease; see `credit_hints`.
+        self.newcomer: Tenant | None = None
+        self.urged = False  # whether its consumers were asked for credit since its last lease
 
         self.heap: list[tuple[float, int, Destination]] = []  # (start tag, order, destination)
         self.queued: set[Destination] = set()  # destinations in the heap
@@ -673,6 +682,7 @@ class Pick:
 
     __slots__ = (
         "account",
+        "accountable",
         "bundle",
         "bytes",
         "concurrency_window",
@@ -694,6 +704,7 @@ class Pick:
         "since_ms",
         "skips_pickup",
         "tenant",
+        "unseen",
         "unsent",
         "whole",
     )
@@ -742,6 +753,9 @@ class Pick:
         # once one of its messages is acknowledged.
         self.failed: bool | None = None
         self.unsent = False  # it, or one of its parts, has ended with a message that got no request
+        # What its consumer has said: that no handler has seen what it gives back, and that an
+        # expiry would be the fault of the first message.
+        self.unseen = self.accountable = False
 
     def part(self, queue: QueueName, bundle: object) -> Pick:
         """Returns a pick for one lease of this bundle. The bundle ends when all of them are

@@ -169,6 +169,9 @@ class FlowIndex:
         self._add(tenant, queue, first=False)
 
     def _add(self, tenant: Tenant, queue: QueueName, first: bool) -> None:
+        if not tenant.ready and not tenant.leased:
+            for group in tenant.destination.groups:
+                group.newcomer = tenant
         # Few tenants use the bulk lane, so the second list is created only when it is needed.
         if is_bulk(queue) and not isinstance(tenant.ready, Lanes):
             tenant.ready = Lanes(tenant.ready)
@@ -327,6 +330,7 @@ class FlowIndex:
         if group is None:
             return
         group.free += messages
+        consumer.offered |= messages > 0
         if consumer.messages > 0 and consumer.bytes > 0 and not consumer.active:
             consumer.active = True
             group.rotation.append(consumer)

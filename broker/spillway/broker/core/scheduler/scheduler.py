@@ -506,6 +506,9 @@ class Scheduler(Demands):
         pick.credit = credit
 
         consumer.leased += 1
+        consumer.offered = group.urged = False
+        if group.newcomer is tenant:
+            group.newcomer = None
         consumer.messages -= credit
         consumer.bytes -= pick.bytes
         if len(group.consumers) > 1:

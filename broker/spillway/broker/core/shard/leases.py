@@ -375,8 +375,9 @@ class Leases:
             queue.quarantine = queue.quarantine._replace(endpoint=endpoint)
             self._queues.touch(queue)
 
-    def expire(self, expire: Expire, effects: Effects) -> None:
-        """Ends an expired lease, unless it was settled or extended meanwhile."""
+    def expire(self, expire: Expire, attempts: int, effects: Effects) -> None:
+        """Ends an expired lease, unless it was settled or extended meanwhile. That counts as so
+        many `attempts`."""
         queue = self.live.get(expire.token)
         if queue is None or queue.deadline > effects.now_ms:
             return
@@ -385,7 +386,8 @@ class Leases:
         held = queue.quarantine
         if held is not None and held.expiries_left:
             queue.quarantine = held._replace(expiries_left=held.expiries_left - 1)
-        else:
+        elif attempts:
+            queue.attempts += attempts - 1
             self._expire_as_attempt(queue, expire, effects)
 
         self.end(queue, EXPIRED, effects)

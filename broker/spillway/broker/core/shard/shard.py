@@ -392,7 +392,8 @@ class Shard:
             # `PendingSettlements` responds to each consumer by its position in this list.
             effects.settled.append(self._leases.settle(settle, effects))
         for expire in entry.expires:
-            self._leases.expire(expire, effects)
+            attempts = 1 if notes is None else notes.expiry_attempts.get(expire.token, 1)
+            self._leases.expire(expire, attempts, effects)
         for breaker in entry.breakers:
             check_subject(breaker.subject)
             # These are openings, which the leader's scheduler knows already. Without them, the next

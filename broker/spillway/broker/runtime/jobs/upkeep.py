@@ -17,7 +17,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.runtime.cpu.admission import EXPIRY
 from spillway.broker.runtime.leasing.granting import Granter
 from spillway.broker.runtime.leasing.on_demand import OnDemand
-from spillway.broker.runtime.leasing.work_stealing import WorkStealer
+from spillway.broker.runtime.leasing.work_stealing import rebalance
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.process.disk import Disk
@@ -96,7 +96,6 @@ class Upkeep:
         self._disk_share = disk_share
         self._breakers = breakers
 
-        self._work_stealing = WorkStealer()
         # The led shards in which something can expire. They are listed anew when `busy_at`, the
         # time of the Raft host's last work, differs from `_listed_at`.
         self._expiring: list[Leader] = []
@@ -145,7 +144,7 @@ class Upkeep:
                 last_second = now // 1000
                 # This asks busy consumers to release leases that idle ones could take. It moves no
                 # lease by itself.
-                self._work_stealing.rebalance(self._scheduler.groups.values())
+                rebalance(self._scheduler.groups.values())
                 self._expire(now)
                 # These are the portal's links, not those to peers. Expired ones would pile up in
                 # the directory.

@@ -22,7 +22,7 @@ from spillway.broker.core.scheduler import Pick, Scheduler
 from spillway.broker.core.scheduler.demands import LEASE_BYTES
 from spillway.broker.runtime.cpu.rounds import Rounds
 from spillway.broker.runtime.leasing.bundling import Bundler, due_ms, lease_deadline
-from spillway.broker.runtime.leasing.credit_hints import Hints
+from spillway.broker.runtime.leasing.credit_hints import Hints, Newcomers
 from spillway.broker.runtime.leasing.drop_filtered import BacklogFilter
 from spillway.broker.runtime.leasing.on_demand import OnDemand
 from spillway.broker.runtime.leasing.pacing import RecordPacer
@@ -72,6 +72,7 @@ class Granter:
         on_demand: OnDemand,
         rounds: Rounds,
         expansions: Expansions,
+        lease_streams: LeaseStreams,
     ) -> None:
         """A shard's new leader appends its number to `unscheduled`, to have its queues
         scheduled."""
@@ -103,8 +104,9 @@ class Granter:
         self._behind = False  # the last turn made as many picks as it may
         # Shards that got something for their next entry in this turn.
         self._proposing: dict[int, Leader] = {}
-        self.lease_streams = LeaseStreams()
+        self.lease_streams = lease_streams
         self.hints = Hints()
+        self._newcomers = Newcomers(scheduler)
 
         self._policies: dict[DestinationName, Policy] = {}  # those that the scheduler uses
         self.meta_changed = True
@@ -165,6 +167,7 @@ class Granter:
             if self._scheduler.lacks_funds():
                 admission.fund_leases(len(self._scheduler.unfunded.by_tenant))
             self.hints.notify_busy(now)
+            self._newcomers.watch()
             begins_rest = (
                 rounds.rest > 0
                 and not rounds.resting
@@ -363,6 +366,8 @@ class Granter:
             queue = shard.open_stored(name)
             if queue is None:
                 return
+            if consumer.isolates and shard.leases.is_suspect(queue):
+                messages_max = 1
             messages, size = self._runs.of(
                 shard, queue, policy, settings, messages_max, bytes_max, now
             )

@@ -43,8 +43,9 @@ class _LeaseStream:
     """Gives credit to another node. Credit adds up while an earlier one cannot be written, so
     nobody waits for a node that hangs."""
 
-    def __init__(self, call: Any) -> None:
+    def __init__(self, call: Any, subscribe: Subscribe) -> None:
         self._call = call
+        self._subscribe = subscribe  # has the client's present `run_messages_max`
         self._messages = 0  # credit yet to be given
         self._bytes = 0
         self._closing = False
@@ -78,11 +79,12 @@ class _LeaseStream:
                     await self._call.done_writing()
                     return
                 if messages or size:
-                    await self._call.write(
-                        LeaseRequest(
-                            credit=Credit(messages=messages, bytes=size)
-                        ).SerializeToString()
+                    credit = Credit(
+                        messages=messages,
+                        bytes=size,
+                        run_messages_max=self._subscribe.run_messages_max,
                     )
+                    await self._call.write(LeaseRequest(credit=credit).SerializeToString())
             except (
                 grpc.aio.AioRpcError,
                 asyncio.InvalidStateError,
@@ -202,12 +204,17 @@ class LeaseProxy:
             self._splitter.hinted(node_id, dry, self._loop.time())
             self._changed.set()
 
+    def _urged(self, node_id: str) -> None:
+        if self._splitter is not None:
+            self._splitter.urged(node_id)
+
     def start(self) -> None:
         """Subscribes here and at all other nodes. Streams that break are opened again."""
         self._network.scheduler.subscribe(self._consumer, list(self._subscribe.destinations))
         # Call this for each local lease. Otherwise those would not count against the client's
         # credit, and the splitter would never renew this process's part.
         self._sink.admit = lambda messages, size: self._admit(self._local, messages, size)
+        self._sink.on_urgent = lambda: self._urged(self._local)
         self._network.members.on_change.append(self._follow_members)
         self._follow_members()
         self._rebalancing = self._loop.create_task(self._rebalance())
@@ -360,7 +367,7 @@ class LeaseProxy:
                 return
 
             call: Any = channel.stream_stream("/spillway.v1.QueueService/Lease")()
-            stream = _LeaseStream(call)
+            stream = _LeaseStream(call, self._subscribe)
             try:
                 # The peer then reports when it is dry (`leasing.credit_hints`), so that the
                 # splitter can give the credit to processes with work.
@@ -410,6 +417,10 @@ class LeaseProxy:
         hinted = response.HasField("dry")
         if hinted:
             self._hinted(peer, response.dry)
+        if response.urgent:
+            self._urged(peer)
+        if response.wanted or response.revoked:  # These never share a frame with leases.
+            self._sink.tell(response)
         admitted: list[LeasedRun] = []
         rejected: list[LeasedRun] = []
         for run in runs:

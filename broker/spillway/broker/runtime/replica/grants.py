@@ -26,6 +26,7 @@ from spillway.broker.runtime.requests.lease_frames import (
     MERGES_FIELD,
     PROBE_FIELDS,
     SKIPS_PICKUP_FIELD,
+    SUSPECT_FIELD,
     extend_run,
     run_parts,
 )
@@ -213,6 +214,11 @@ class PendingGrants(EntrySource):
             flags = b""
             if pick.group.on_demand and is_awaited(pick, queue):
                 flags = PROBE_FIELDS if pick.probe else AWAITED_FIELD
+            elif pick.consumer.isolates:
+                if queue.count > queue.lease_size:
+                    flags = AWAITED_FIELD
+                if self._leases.is_suspect(queue):
+                    flags += SUSPECT_FIELD
             if pick.merges:
                 flags += MERGES_FIELD
             elif pick.skips_pickup:

@@ -16,6 +16,7 @@ from spillway.broker.runtime.replica.breakers import Breakers
 from spillway.broker.runtime.replica.checkpoints import Checkpoints
 from spillway.broker.runtime.replica.timers import Timers
 from spillway.broker.runtime.requests.calls import Expansions, Reroutes
+from spillway.broker.runtime.requests.lease_buffers import LeaseStreams
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,3 +43,4 @@ class ProcessParts:
     """Returns the limit for a shard that retains some bytes of a destination's messages."""
     unscheduled: list[int]
     """The shards that this process has begun to lead, and whose queues the scheduler lacks."""
+    lease_streams: LeaseStreams

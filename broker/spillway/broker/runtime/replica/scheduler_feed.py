@@ -29,6 +29,8 @@ from spillway.broker.runtime.replica.stuck_queues import StuckQueueIndex
 from spillway.broker.runtime.replica.timers import aligned
 from spillway.contract.reasons import UNTRIED, reach_of
 
+_GO_ON = (e.ACK, e.SKIP, e.EXTEND)  # the outcomes that need not end a lease
+
 
 class SchedulerFeed:
     """Reports the effects of one leader's entries: ended leases, tripped breakers and ready
@@ -50,6 +52,7 @@ class SchedulerFeed:
         self._process = process
         self._scheduler = process.scheduler
         self._picks = leases.picks
+        self._inherited = leases.inherited
         self._stuck = stuck
         self._quarantined = quarantined
         self._copier = copier
@@ -90,14 +93,14 @@ class SchedulerFeed:
             if pick is not None:
                 self._scheduler.refund(pick, count)
 
-        parked = self._follow_ended_leases(effects)
+        self._revoke(entry, effects)
+        keep_turn = self._follow_ended_leases(effects)
         for subject, until_ms, step in effects.breakers:
             if until_ms:
                 process.breakers.trip(subject, until_ms, step)
         for name in effects.ready:
             if name not in predicted:
-                # A queue that has tripped a breaker is not to blame for that, so it keeps its turn.
-                self.schedule(name, first=name in parked)
+                self.schedule(name, first=name in keep_turn)
         for due_ms, name in effects.delayed:
             if destination_of(name) in process.context.archives.streams:
                 # No delay applies here. If the queue has a backoff, its pick sets the timer.
@@ -123,13 +126,29 @@ class SchedulerFeed:
             return aligned(due_ms, context.now_ms())
         return due_ms
 
+    def _revoke(self, entry: e.HeadsEntry, effects: Effects) -> None:
+        """Tells consumers with credit of the leases that they have lost. They may have prefetched
+        the messages, and would begin them after a purge."""
+        if not (entry.expires or _replaces_heads(entry)):
+            return
+        settled = {settle.token for settle in entry.settles if settle.outcome not in _GO_ON}
+        consumers: dict[int, str] = {}
+        for token, _, outcome in effects.ended_leases:
+            if outcome == e.EXPIRED or (outcome == e.RELEASE and token not in settled):
+                pick = self._picks.get(token)
+                if pick is None:
+                    consumers[token] = self._inherited.get(token, "")
+                elif not pick.group.on_demand:
+                    consumers[token] = pick.consumer.session
+        self._process.lease_streams.revoke(self._number, consumers)
+
     def _follow_ended_leases(self, effects: Effects) -> set[QueueName]:
-        """Returns the queues whose failure has tripped the breaker of their tenant or
-        destination."""
+        """Returns the queues that keep their turn: those that no handler has seen, and those that
+        have tripped a breaker, for which they are not to blame."""
         now_ms = self._process.context.now_ms()
         # As long as no queue is stuck, a success need not be looked up in their list.
         any_stuck = bool(self._stuck) or bool(self._quarantined)
-        parked: set[QueueName] = set()
+        keep_turn: set[QueueName] = set()
         for token, name, outcome in effects.ended_leases:
             rules = OUTCOMES[outcome]
             if any_stuck or rules.is_attempt or outcome == e.HOLD:
@@ -155,21 +174,26 @@ class SchedulerFeed:
             # A lease that an earlier leader has granted has no pick.
             pick = self._picks.pop(token, None)
             if rules.closes is not None:
-                parked.add(name)
+                keep_turn.add(name)
                 leased_ms = self._led_since_ms if pick is None else pick.since_ms
                 # This lengthens the breaker's next backoff. It is `follow` that trips the breaker.
                 self._process.breakers.count_failure(rules.closes(name), leased_ms)
-            if pick is not None:
-                self._end_pick(pick, name, outcome, now_ms, unsent=unsent)
-        return parked
+            if pick is None:
+                self._inherited.pop(token, None)
+                continue
+            # A queue that has had a part of its run handled has had its turn.
+            if pick.unseen and pick.failed is None:
+                keep_turn.add(name)
+            self._end_pick(pick, name, outcome, now_ms, unsent=unsent)
+        return keep_turn
 
     def _end_pick(
         self, pick: Pick, name: QueueName, outcome: int, now_ms: int, *, unsent: bool
     ) -> None:
         """`unsent` means that the lease's last message never reached the receiver."""
         scheduler = self._scheduler
-        if outcome == e.HOLD or (outcome == e.RELEASE and pick.group.on_demand):
-            # Dispatchers lease ahead. What they give back unsent must not use up a rate limit.
+        if outcome == e.HOLD or (outcome == e.RELEASE and (pick.group.on_demand or pick.unseen)):
+            # Consumers lease ahead. What they give back unsent must not use up a rate limit.
             queue = self._state.queues.get(name)
             if queue is not None:
                 scheduler.refund(pick, 0 if queue.token else queue.lease_size - queue.lease_acked)
@@ -196,9 +220,9 @@ class SchedulerFeed:
 
         They would otherwise go on counting as stuck, delayed or stopped.
         """
-        erasures = None if entry.notes is None else entry.notes.erasures
-        if not (entry.purges or entry.trims or entry.heads or entry.redrives or erasures):
+        if not _replaces_heads(entry):
             return
+        erasures = None if entry.notes is None else entry.notes.erasures
         names = entry.purges + [trim.queue for trim in entry.trims]
         names += [head.queue for head in entry.heads]
         if erasures:
@@ -220,3 +244,8 @@ class SchedulerFeed:
                 <= effects.now_ms
             ):
                 self._process.timers.forget(name)
+
+
+def _replaces_heads(entry: e.HeadsEntry) -> bool:
+    erasures = entry.notes is not None and bool(entry.notes.erasures)
+    return erasures or bool(entry.purges or entry.trims or entry.heads or entry.redrives)

@@ -39,7 +39,7 @@ from spillway.broker.runtime.replica.process_parts import ProcessParts
 from spillway.broker.runtime.requests.calls import Call, ReleaseCall, Reroutes
 from spillway.broker.runtime.requests.tracing import TracedLeases
 from spillway.contract.limits import REASON_BYTES_MAX
-from spillway.contract.reasons import is_for_key, is_relay_outage
+from spillway.contract.reasons import ACCOUNTABLE, UNSEEN, is_for_key, is_relay_outage
 from spillway.contract.text import cut, printable
 from spillway.v1.message_pb2 import (
     ERROR_CODE_INVALID_ARGUMENT,
@@ -222,8 +222,12 @@ class PendingSettlements(EntrySource):
             )
             return
 
+        pick = self._leases.picks.get(token)
         position = until_ms = 0
         if outcome == e.EXTEND:
+            # This also counts if the policy allows no extension.
+            if pick is not None and reason == ACCOUNTABLE:
+                pick.accountable = True
             until_ms = self._extended_deadline(token, queue, delay_ms)
             if not until_ms:
                 _refuse(
@@ -250,14 +254,19 @@ class PendingSettlements(EntrySource):
                         f"{sequence} is not an unsettled message of this lease",
                     )
                 return
-            if outcome == e.SKIP:
+            if pick is not None and pick.accountable and outcome != e.RELEASE:
+                self._leases.suspects.clear(queue.key, sequence)
+            if outcome == e.RELEASE and reason == UNSEEN:
+                position, reason = position - 1, ""
+                if pick is not None:
+                    pick.unseen = True
+            elif outcome == e.SKIP:
                 reason = reason[:REASON_CHARACTERS_MAX]
             elif outcome != e.ACK:
                 outcome, position, until_ms, reason = self._decide(
                     queue, position, outcome, delay_ms, reason
                 )
 
-        pick = self._leases.picks.get(token)
         if outcome == e.ACK and pick is not None:
             # If the lease's last message is never sent, `SchedulerFeed` still reports a success to
             # the scheduler because of this one.

@@ -18,17 +18,25 @@ from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.scheduler import Consumer
 from spillway.contract.limits import FRAME_BYTES_SOFT_MAX
-from spillway.v1.queue_service_pb2 import HeldLease, LeasedRun, Subscribe
+from spillway.v1.queue_service_pb2 import HeldLease, LeasedRun, LeaseResponse, Subscribe
 
 # Between a session and the number of its stream; no session has control characters.
 _STREAM_SEPARATOR = "\n"
+# Stands in its place if the consumer isolates suspects. Nodes of level 8 read the "+" as part of
+# the number.
+_ISOLATING_SEPARATOR = "\n+"
 
 
-def session_of(session: str, stream: int) -> str:
+def session_of(session: str, stream: int, isolating: bool = False) -> str:
     """Returns the name by which leases remember the session, and the stream of it, over which they
-    were granted.
+    were granted. From it, later leaders also know how to count their expiry.
     """
-    return f"{session}{_STREAM_SEPARATOR}{stream}"
+    return f"{session}{_ISOLATING_SEPARATOR if isolating else _STREAM_SEPARATOR}{stream}"
+
+
+def isolates(consumer: str) -> bool:
+    """Returns whether a name from `session_of` is that of a consumer that isolates suspects."""
+    return _ISOLATING_SEPARATOR in consumer
 
 
 def is_over(number: int, stream: int, open_: set[int]) -> bool:
@@ -90,6 +98,7 @@ class LeaseBuffer:
         "consumer",
         "endpoints",
         "on_close",
+        "on_urgent",
         "report",
         "taker",
     )
@@ -99,6 +108,8 @@ class LeaseBuffer:
         self.closed = False
         self.endpoints = False  # whether runs come with their tenant's endpoint
         self.on_close: Callable[[], None] = lambda: None
+        # Asks whoever divides the consumer's credit to give this process the next.
+        self.on_urgent: Callable[[], None] | None = None
         # `peers.lease_proxy` sets this. It gets the messages and bytes of a run from this process,
         # and returns whether the client's credit still covers them.
         self.admit: Callable[[int, int], bool] | None = None
@@ -132,6 +143,11 @@ class LeaseBuffer:
             self._size = 0
         self._frames.append(frame)
         self._event.set()
+
+    def tell(self, news: LeaseResponse) -> None:
+        """Adds a frame without leases. Receive calls have no stream for it."""
+        if not self.closed and self.taker is None:
+            self.push_frame(news.SerializeToString())
 
     def wake(self) -> None:
         """Makes `wait` return, because the stream has something else to send."""
@@ -213,6 +229,17 @@ class LeaseStreams:
             if report is not None and report.has_lost(shard, token, queue.consumer):
                 lost.append(token)
         return lost
+
+    def revoke(self, shard: int, consumers: Mapping[int, str]) -> None:
+        """Tells consumers of leases that have ended without their settlement. `consumers` has the
+        name from `session_of` for each token."""
+        revoked: dict[str, list[HeldLease]] = {}
+        for token, consumer in consumers.items():
+            session = consumer.partition(_STREAM_SEPARATOR)[0]
+            revoked.setdefault(session, []).append(HeldLease(shard=shard, fencing_token=token))
+        for session, leases in revoked.items():
+            for sink in self._sinks.get(session, {}).values():
+                sink.tell(LeaseResponse(revoked=leases))
 
     def _latest_report(self, session: str) -> SessionReport | None:
         sinks = self._sinks.get(session, {}).values()

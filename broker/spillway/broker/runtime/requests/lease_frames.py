@@ -47,6 +47,8 @@ PROBE_FIELDS: Final = AWAITED_FIELD + b"\x78\x01"
 MERGES_FIELD: Final = b"\x80\x01\x01"
 # LeasedRun: skips_pickup = 17, with the value true
 SKIPS_PICKUP_FIELD: Final = b"\x88\x01\x01"
+# LeasedRun: suspect = 18, with the value true
+SUSPECT_FIELD: Final = b"\x90\x01\x01"
 
 
 LENGTHS: Final = [varint(i) for i in range(0x4000)]  # all varints of one or two bytes

@@ -36,6 +36,7 @@ from spillway.broker.runtime.requests.lease_buffers import (
     LeaseBuffer,
     SessionReport,
     Taker,
+    isolates,
     session_of,
 )
 from spillway.broker.services.auth.access import denied, restricted
@@ -135,6 +136,7 @@ class ConsumerRegistry:
             lease_ms,
             self._name_session(subscribe, patterns),
         )
+        consumer.isolates = isolates(consumer.session)
         # `replica.grants` sends leases to the `sink`, and takes a consumer without one for gone.
         consumer.sink = buffer = LeaseBuffer(consumer)
         # Only with this do leases come with their tenant's endpoint and the destination's revision.
@@ -144,6 +146,7 @@ class ConsumerRegistry:
         # buffer of Receive calls, so leases would expire there.
         buffer.taker = taker
         registration = Registration(subscribe, buffer, release_after_ms)
+        self.limit_runs(registration, subscribe.credit.run_messages_max)
         if not subscribe.local_only and not self._peer:
             registration.proxy = LeaseProxy(
                 self._network, subscribe, numbered, consumer, buffer, self._credit
@@ -188,6 +191,15 @@ class ConsumerRegistry:
             registration.proxy.credit(messages, size)
         else:
             self._credit(registration.buffer.consumer, messages, size)
+
+    def limit_runs(self, registration: Registration, messages_max: int) -> None:
+        """Changes the length of the consumer's runs, unless that is 0. Raises RequestError."""
+        if not messages_max:
+            return
+        count("credit.run_messages_max", messages_max, RUN_MESSAGES_MAX)
+        # A proxy passes this request's value on to the other processes.
+        registration.subscribe.run_messages_max = messages_max
+        registration.buffer.consumer.run_messages_max = messages_max
 
     def ask(self, registration: Registration, demand: Demand) -> None:
         """Asks for leases on demand. Raises RequestError."""
@@ -254,7 +266,7 @@ class ConsumerRegistry:
         # `Granter.release_lost` releases only the leases of streams with a lower number, so a later
         # stream needs a higher one. The proxy sends this request on, so all processes use the same.
         subscribe.stream = subscribe.stream or self._context.now_ms()
-        return session_of(subscribe.session, subscribe.stream)
+        return session_of(subscribe.session, subscribe.stream, subscribe.isolates)
 
     def _resume_session(self, subscribe: Subscribe, buffer: LeaseBuffer) -> None:
         """Ends the session's earlier streams, and releases the leases that did not reach the
@@ -311,6 +323,8 @@ class ConsumerRegistry:
         else:
             self._scheduler.subscribe(consumer, patterns)
             self._credit(consumer, subscribe.credit.messages, subscribe.credit.bytes)
+            if subscribe.session:
+                buffer.on_urgent = partial(buffer.tell, LeaseResponse(urgent=True))
             if subscribe.hints:
                 self._granter.hints.add(consumer, partial(_hint, buffer), self._context.now_ms())
 

@@ -415,6 +415,7 @@ class QueueService:
                         self.registry.ask(registration, request.demand)
                 else:
                     credit = _parse_lease(data, "credit").credit
+                    self.registry.limit_runs(registration, credit.run_messages_max)
                     self.registry.credit(registration, credit.messages, credit.bytes)
         finally:
             # This ends the writer's loop in `_serve`.
