@@ -29,6 +29,7 @@ from spillway.cli.options.arguments import CONNECTION
 from spillway.cli.options.policy_fields import FIELDS
 from spillway.cli.plugins import PLUGINS, with_example
 from spillway.client.programs.exit_codes import EXIT_CODES
+from spillway.client.worker import command as worker
 from spillway.dispatcher import program as dispatcher
 from spillway.dispatcher.preview import program as preview
 from spillway.ingest import program as ingest
@@ -126,6 +127,7 @@ def plugin_parser(name: str) -> argparse.ArgumentParser:
         "archive": archive.parser,
         "load": loader.parser,
         "ingest": ingest.parser,
+        "work": worker.parser,
     }
     with mock.patch.dict(os.environ, clear=True):  # some defaults come from environment variables
         return (

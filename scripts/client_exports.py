@@ -26,6 +26,7 @@ SINGLE = {
     "client.leases": "LeasedMessage LeasedRun Settlement",
     "client.net.topology": "Topology",
     "client.producer.producer": "Producer",
+    "client.worker.worker": "Worker",
     "system.backup": "GroupFile Manifest",
 }
 

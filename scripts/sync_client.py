@@ -127,7 +127,7 @@ FILES = {  # module of client/sync -> its docstring, its classes
                 "leases",
                 "LeasedMessage",
                 LEASE.format(name="LeasedMessage"),
-                f"{LEASED} ack sequence attempt id headers payload",
+                f"{LEASED} ack sequence attempt enqueue_time id headers payload label settled",
             ),
         ),
     ),
@@ -135,7 +135,7 @@ FILES = {  # module of client/sync -> its docstring, its classes
         """Defines the base classes of the blocking `Client`, `Producer` and `Consumer`.
 
 Each method hands a call of the asyncio client to a `LoopThread`. Its `run` waits for the result,
-and its `submit` returns a future. The subclasses in `client.py` add `with` blocks and iteration.
+and its `submit` returns a future. The subclasses add `with` blocks and iteration.
 
 A forked process does not inherit that thread. There, `running` and `_here` first make a new client
 or producer, while a consumer raises Forked. `flush` and `close` must not wait for the parent's
@@ -166,7 +166,7 @@ A blocking call is cancelled by KeyboardInterrupt.
                 "consumer.consumer",
                 "Consumer",
                 CONSUMER,
-                "state next_run next_message close",
+                "state close",
                 "self._consumer",
             ),
         ),
@@ -393,15 +393,6 @@ def forwarded(twin: Twin, function: Function) -> Iterator[str]:
         )
     elif name in ("close", "flush"):
         yield method(name, declared, returns, doc, call(f"{loop}.end"))
-    elif leased := re.fullmatch(r"(Leased\w+) \| None", returns):
-        yield method(
-            name,
-            declared,
-            returns,
-            doc,
-            call(f"leased = {loop}.run"),
-            f"return None if leased is None else {leased[1]}(leased, {loop})",
-        )
     else:
         if twin.after_forks:
             loop, inner = "loop", twin.original.lower()

@@ -125,6 +125,7 @@ class Archiver:
             run_messages_max=RUN_MESSAGES_MAX,
             lease_seconds=2 * self._every + 10,
             on_stale=self._count_lost_lease,
+            isolates=False,
         ) as self.consumer:
             # With this session, archiving is not billed as a delivery. It must be set before the
             # first await, at which the consumer subscribes.

@@ -36,7 +36,7 @@ HEADINGS: dict[str, dict[str, str | Group]] = {  # heading -> command -> its mod
         "init": "init.command",
         "hub": Group("hub.command"),
     },
-    "Send and receive": {"produce": "messages", "consume": "messages"},
+    "Send and receive": {"produce": "messages", "consume": "messages", "work": "plugin_help"},
     "Watch and diagnose": {
         "status": "status",
         "top": "top.command",

@@ -21,7 +21,7 @@ class Plugin(NamedTuple):
     """Describes a command of this project, so that help and completion know it even where it is not
     installed."""
 
-    extra: str  # what to install when it is missing
+    extra: str  # what to install when it is missing; empty if the client suffices
     help: str
     examples: tuple[str, ...]
 
@@ -56,6 +56,14 @@ PLUGINS = {
         "dispatch",
         "Delivers messages to the URLs of their destinations.",
         ("spillway dispatch", "spillway dispatch --destination 'crm*' --status-port 7080"),
+    ),
+    "work": Plugin(
+        "",
+        "Calls a Python function for each job.",
+        (
+            "spillway work tasks:handle --destination jobs",
+            "spillway work tasks:handle -d 'jobs-*' --processes 4 --time-limit 300",
+        ),
     ),
     "map": Plugin(
         "dispatch",
@@ -106,7 +114,9 @@ def run_plugin(name: str, argv: list[str]) -> int | None:
     try:
         code = point.load()(argv)  # a command may import its libraries only when it runs
     except ModuleNotFoundError as error:
-        if (error.name or "").startswith("spillway") or name not in PLUGINS:
+        if (error.name or "").startswith("spillway") or not (
+            name in PLUGINS and PLUGINS[name].extra
+        ):
             raise
         return _lacking(name, argv, error)
     except SystemExit as exit_:

@@ -195,6 +195,7 @@ if TYPE_CHECKING:
         TenantPolicy,
     )
     from spillway.client.producer.producer import Producer
+    from spillway.client.worker.worker import Worker
     from spillway.system.backup import GroupFile, Manifest
 
 _HOME_OF = {
@@ -210,6 +211,7 @@ _HOME_OF = {
     "Producer": "spillway.client.producer.producer",
     "Settlement": "spillway.client.leases",
     "Topology": "spillway.client.net.topology",
+    "Worker": "spillway.client.worker.worker",
     "verify_backup": "spillway.client.admin.backup",
 }
 
@@ -382,6 +384,7 @@ __all__ = [
     "Watermark",
     "WayOut",
     "WayOutKind",
+    "Worker",
     "WriteKey",
     "verify_backup",
 ]

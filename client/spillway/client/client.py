@@ -17,7 +17,6 @@ from spillway.client.admin.admin import Admin
 from spillway.client.admin.cluster import Cluster
 from spillway.client.consumer.consumer import (
     CREDIT_BYTES,
-    CREDIT_MESSAGES,
     LEASE_TOTAL_SECONDS,
     Consumer,
 )
@@ -27,7 +26,7 @@ from spillway.client.net.connection import Channels, Health
 from spillway.client.net.security import Security
 from spillway.client.net.topology import Router, Topology, TopologyWatch
 from spillway.client.producer.producer import IN_FLIGHT_BYTES_MAX, Producer
-from spillway.client.tracing import tracing
+from spillway.client.tracing import LateTracing
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
 if TYPE_CHECKING:
@@ -50,7 +49,7 @@ class Client:
     InvalidArgument for options that do not go together, and for files that cannot be read.
 
     `tracer_provider` is OpenTelemetry's, for spans. The default is the one configured for the
-    process when the client is made, if any.
+    process, if any.
     """
 
     def __init__(
@@ -78,7 +77,7 @@ class Client:
             token_file=token_file,
         )
         self._payload_bytes_max = payload_bytes_max
-        self._tracing = tracing(tracer_provider)
+        self._tracing = LateTracing(tracer_provider)
         self._channels: Channels | None = None
         self._watch: TopologyWatch | None = None
         self._router: Router | None = None
@@ -205,7 +204,7 @@ class Client:
         destinations: str | Sequence[str],
         *,
         name: str = "",
-        credit_messages: int = CREDIT_MESSAGES,
+        credit_messages: int | None = None,
         credit_bytes: int = CREDIT_BYTES,
         run_messages_max: int = 0,
         lease_seconds: float | None = None,
@@ -213,16 +212,22 @@ class Client:
         on_stale: Callable[[LeasedRun, SpillwayError], None] | None = None,
         close_timeout: float = 10.0,
         endpoints: bool = False,
+        isolates: bool = True,
     ) -> Consumer:
         """Creates a consumer.
 
         `destinations` are names, or patterns in which '*' is a wildcard. `name` is shown to
-        operators. `credit_messages` and `credit_bytes` limit prefetching: the number and
-        approximate total size of messages that are delivered but not yet settled.
+        operators. By default, the consumer prefetches only what its handlers will begin within
+        100 ms. `credit_messages` replaces that by a fixed number of messages that are delivered but
+        not yet settled. `credit_bytes` limits their approximate total size.
 
         `run_messages_max` is the maximum number of messages in one lease, and `lease_seconds` is
         the lease's duration. Both default to the destination's policy. The consumer extends a lease
-        automatically, for up to `lease_total_max` seconds.
+        automatically, for up to `lease_total_max` seconds for each message.
+
+        With `isolates`, a message that was leased during two crashes is handled alone, and only the
+        one that causes them loses attempts. Without it, every expired lease counts an attempt. Turn
+        it off if you collect messages for a long time before you settle them.
 
         `on_stale(run, error)` is called if a settlement that you did not await is rejected. By
         default, the error is logged. With `endpoints`, each run includes its tenant's endpoint,
@@ -245,6 +250,7 @@ class Client:
                 close_timeout=close_timeout,
                 tracing=self._tracing,
                 endpoints=endpoints,
+                isolates=isolates,
             )
         )
 

@@ -5,9 +5,9 @@ A consumer may work on a message only while its lease lasts, and may hold only a
 its *credit* allows. A *settlement* reports the outcome of leased messages, and is *certain* once
 the broker has committed or refused it. A *call* is one gRPC stream to a node. The rules are:
 
-- A lease is extended once half of its time has passed, until a handler has had it for
-  `total_seconds`. One that no handler takes for that long is given back, because its messages would
-  lose an attempt if it expired.
+- A lease is extended once half of its time has passed, until a handler has had one of its messages
+  for `total_seconds`. One that no handler takes for that long is given back.
+- No message begins after its lease has ended.
 - A lease that seems to have ended when it arrives, or to be seconds late, is doubtful: it may have
   been held up, or this clock may be ahead of the broker's. Handlers get it only after an extension
   has succeeded.
@@ -58,6 +58,7 @@ class Lease:
         "expire_unix_ms",
         "extend_at",
         "fencing_token",
+        "given_up",
         "given_up_at",
         "lease_ms",
         "lease_seconds",
@@ -95,6 +96,7 @@ class Lease:
         self.extend_at = 0.0
         self.came_at = 0.0
         self.given_up_at = 0.0  # when to stop extending it
+        self.given_up = False  # whether that has happened
 
     def prefix_bytes(self, upto: int) -> int:
         """Returns the bytes of credit that the first `upto` messages still use. Subclasses know the
@@ -258,6 +260,26 @@ class HeldLeases[Held: Lease, Node]:
                 return lease
         return None
 
+    def begin(self, lease: Held, now: float) -> bool:
+        """Returns whether a handler may begin a lease's next message, and gives that its time."""
+        lease.given_up_at = now + self._total_seconds
+        return now < lease.expire_at and not lease.given_up
+
+    def unstarted_messages(self) -> int:
+        """Returns how many messages are ready for any handler."""
+        return sum([lease.count for lease in self.unstarted if not lease.ended])
+
+    def trim(self, messages: int) -> list[Held]:
+        """Takes back leases that no handler has taken yet, newest first, with up to so many
+        messages."""
+        found: list[Held] = []
+        while self.unstarted and (self.unstarted[-1].ended or self.unstarted[-1].count <= messages):
+            lease = self.unstarted.pop()
+            if not lease.ended:
+                found.append(lease)
+                messages -= lease.count
+        return found
+
     def spare(self, node: Node, leases: int) -> list[Held]:
         """Takes back up to `leases` leases of a node that no handler has taken yet, newest first,
         for consumers without work."""
@@ -293,7 +315,8 @@ class HeldLeases[Held: Lease, Node]:
                 continue
             lease.extend_at = math.inf
             if lease not in unstarted:
-                (due.extend if now < lease.given_up_at else due.given_up).append(lease)
+                lease.given_up = now >= lease.given_up_at
+                (due.given_up if lease.given_up else due.extend).append(lease)
             elif now < lease.came_at + self._total_seconds:
                 # The wait for a handler does not count towards the handler's time.
                 lease.given_up_at = now + self._total_seconds
@@ -307,7 +330,8 @@ class HeldLeases[Held: Lease, Node]:
         """Notes that a lease lasts until then."""
         self.confirm(lease)
         lease.expire_at = max(lease.expire_at, until)
-        lease.extend_at = now + (lease.expire_at - now) / 2
+        if not lease.given_up:
+            lease.extend_at = now + (lease.expire_at - now) / 2
 
     def confirm(self, lease: Held) -> None:
         """Notes that a lease had not ended when it arrived."""

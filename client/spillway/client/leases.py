@@ -46,8 +46,11 @@ from spillway.client.outcomes import (
     Release,
     Retry,
     Throttled,
+    describe,
+    is_shutdown,
 )
 from spillway.contract.limits import DELAY_MS_MAX, STATUS_MAX
+from spillway.contract.reasons import UNSEEN
 from spillway.v1 import queue_service_pb2 as pb
 from spillway.v1.message_pb2 import Message
 
@@ -58,8 +61,8 @@ _NOTHING: set[int] = set()  # shared by all runs without tracing; never changed
 class Spans(Protocol):
     """Makes the spans of messages that are handled; see `spillway.client.spans`."""
 
-    def processing(self, message: LeasedMessage) -> Any:
-        """Returns the span of a message's handling, or None if the message is not sampled."""
+    def handling(self, message: LeasedMessage) -> Any:
+        """Begins the span of a message's handling. Returns None if the message has no trace."""
 
 
 class Holder(Protocol):
@@ -98,7 +101,9 @@ class LeasedRun(Lease):
         "_messages",
         "_pb",
         "_tenant",
+        "blocks",
         "in_parts",
+        "taken_at",
         "told",
         "traced",
     )
@@ -115,6 +120,8 @@ class LeasedRun(Lease):
         self._messages: Sequence[LeasedMessage] | None = None
         # The settlements of messages that wait until all earlier messages are settled, by position.
         self._later: dict[int, Settlement] | None = None
+        self.taken_at = 0.0  # when a handler took it; 0 until then
+        self.blocks = 0  # how many of its messages are inside their `with` block
         self.in_parts = False  # whether `ack` or `skip` was called more than once
         # The trace contexts of sampled messages, by position. It is set when the run is handed out.
         self.traced: dict[int, Any] | None = None
@@ -242,9 +249,13 @@ class LeasedRun(Lease):
 
     @property
     def awaited(self) -> bool:
-        """Whether other messages were waiting for the end of this lease when it was granted. Nodes
-        tell this only to on-demand consumers."""
+        """Whether other messages were waiting for the end of this lease when it was granted."""
         return self._pb.awaited
+
+    @property
+    def suspect(self) -> bool:
+        """Whether its message may have crashed other consumers, so that it is handled alone."""
+        return self._pb.suspect
 
     @property
     def probe(self) -> bool:
@@ -329,6 +340,11 @@ class LeasedRun(Lease):
         attempt."""
         return self._end(RELEASE, None, "", 0)
 
+    def give_back(self, position: int = 0) -> None:
+        """Releases the messages from `position` on, which no handler has seen, once those before
+        are settled. For the consumer."""
+        self.settle_message(position, RELEASE, None, UNSEEN)
+
     def extend(self, seconds: float | None = None) -> Settlement:
         """Makes the lease last `seconds` from now (None: its usual duration)."""
         if self.ended:
@@ -380,6 +396,8 @@ class LeasedRun(Lease):
         """Settles one message. Its outcome is sent once the messages before it are settled. If one
         of those ends the lease, the settlement fails with StaleLease, and the message is delivered
         again."""
+        if self.traced and self._messages is not None and not self._messages[position].in_block:
+            self._messages[position].end_span(None)
         if self.ended or position < self.settled or (self._later and position in self._later):
             return self._stale()
         _check(delay, reason, status)
@@ -443,7 +461,7 @@ def _check(delay: float | None, reason: str, status: int) -> None:
         raise InvalidArgument("status", f"must be 0 to {STATUS_MAX}, not {status}")
 
 
-def _within_limits(delay: float | None) -> float | None:
+def _within_limits(delay: Any) -> Any:
     """Caps the delay of an outcome that a handler has raised, and turns a negative one into None,
     the policy's backoff. The delay may come from a receiver's Retry-After, so refusing it would let
     a receiver end the consumer's loop."""
@@ -458,13 +476,14 @@ class LeasedMessage:
     - without an exception: `ack`
     - with an outcome (`Retry`, `Throttled`, `Down`, `Reject`, `Release`): that outcome
     - with any other exception, which is logged: `retry`, with the exception's text as the reason
-    - with cancellation or the like: `release`; only these leave the block
+    - with SystemExit or the like: the same, but that exception leaves the block
+    - with KeyboardInterrupt, or the cancellation of the task: `release`; these leave it, too
 
     A message that was settled inside the block stays as it is. The settlement is committed in the
     background.
     """
 
-    __slots__ = ("_content", "_pb", "_sequence", "position", "processing", "run")
+    __slots__ = ("_content", "_handling", "_pb", "_sequence", "in_block", "position", "run")
 
     def __init__(self, run: LeasedRun, position: int, message: pb.LeasedMessage) -> None:
         self.run = run
@@ -472,7 +491,8 @@ class LeasedMessage:
         self._pb = message
         self._content: Message | None = None
         self._sequence = 0  # cached on first use
-        self.processing: Any = None  # its span, while it is handled
+        self.in_block = False  # whether it is inside its `with` block
+        self._handling: Any = None  # its trace and span, once a handler has it
 
     def __repr__(self) -> str:
         return f"<LeasedMessage {self.sequence} of {self.run!r}>"
@@ -626,12 +646,38 @@ class LeasedMessage:
         """See `LeasedRun.extend`."""
         return self.run.extend(seconds)
 
-    def begin(self) -> None:
-        """Begins its handling: with tracing, makes its span the current one until `conclude`.
-        `async with` calls this."""
+    @property
+    def label(self) -> str:
+        """Names the message in logs, by its id or else its receipt, and with its attempt."""
+        name = repr(self.id) if self.id else f"{self.shard}-{self.sequence}"
+        return f"job {name} of {self.destination!r}, attempt {self.attempt}"
+
+    def continue_trace(self) -> None:
+        """Makes its trace the current one of this task or thread, if it has any."""
         tracing = self.run.tracing
-        if tracing is not None:
-            self.processing = tracing.processing(self)
+        if tracing is not None and self._handling is None:
+            self._handling = tracing.handling(self)
+        if self._handling is not None:
+            self._handling.enter()
+
+    def end_span(self, error: BaseException | None) -> None:
+        """Ends the span of its handling, if it has one."""
+        if self._handling is not None:
+            self._handling.end(error)
+
+    def begin(self) -> None:
+        """Begins its `with` block."""
+        self.in_block = True
+        self.run.blocks += 1
+        self.continue_trace()
+
+    def end_block(self, error: BaseException | None) -> None:
+        """Ends its `with` block, in the task or thread that began it."""
+        self.in_block = False
+        self.run.blocks -= 1
+        if self._handling is not None:
+            self._handling.end(error)
+            self._handling.leave()
 
     async def __aenter__(self) -> LeasedMessage:
         self.begin()
@@ -643,46 +689,43 @@ class LeasedMessage:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        return self.conclude(error)
-
-    def conclude(self, error: BaseException | None) -> bool:
-        """Settles it by how its handler ended, and ends its span. Returns whether the exception is
-        dealt with."""
-        processing, self.processing = self.processing, None
         try:
-            return self.settle_by(error)
+            return self.settle_by(error, error is not None and is_shutdown(error))
         finally:
-            if processing is not None:
-                processing.end(error)
+            self.end_block(error)
 
-    def settle_by(self, error: BaseException | None) -> bool:
-        """Settles it as `conclude` does, but leaves its span alone: a span must end in the thread
-        where it began."""
-        if self.settled:
-            if self.run.ended and error is None:
-                return True
-        elif error is None:
-            self.ack()
-        elif isinstance(error, Outcome):
-            match error:
-                case Throttled():
-                    self.throttled(_within_limits(error.delay), error.reason)
-                case Down():
-                    self.down(_within_limits(error.delay), error.reason)
-                case Reject():
-                    self.reject(error.reason)
-                case Release():
-                    self.release()
-                case Retry() | _:
-                    self.retry(_within_limits(error.delay), error.reason)
-        elif isinstance(error, Exception):
-            self.retry(None, f"{type(error).__name__}: {error}")
-        else:
+    def settle_by(self, error: BaseException | None, shutdown: bool = False) -> bool:
+        """Settles it by how its handler ended. `shutdown` says that the exception is not the
+        message's fault. Returns whether the exception is dealt with."""
+        if error is None:
+            if not self.settled:
+                self.ack()
+            return True
+        if shutdown:
             self.release()
+            return False
+        if isinstance(error, Outcome):
+            try:
+                self._settle_as(error)
+                return True
+            except InvalidArgument as invalid:
+                error = invalid
+        log.error("%s failed", self.label, exc_info=error)
+        self.retry(None, describe(error))
+        return isinstance(error, Exception)
 
-        if isinstance(error, Exception) and not isinstance(error, Outcome):
-            log.error("handling %r failed; it will be delivered again", self, exc_info=error)
-        return error is None or isinstance(error, Exception)
+    def _settle_as(self, outcome: Outcome) -> None:
+        match outcome:
+            case Throttled():
+                self.throttled(_within_limits(outcome.delay), outcome.reason)
+            case Down():
+                self.down(_within_limits(outcome.delay), outcome.reason)
+            case Reject():
+                self.reject(outcome.reason)
+            case Release():
+                self.release()
+            case Retry() | _:
+                self.retry(_within_limits(outcome.delay), outcome.reason)
 
 
 class Settlement:

@@ -9,20 +9,21 @@ The spans follow OpenTelemetry's conventions for messaging:
 | `create` | PRODUCER | making one of many messages that are sent together |
 | `send` | CLIENT | sending many messages together |
 | `receive` | CLIENT | handing messages to a handler |
-| `process` | CONSUMER | handling one message: the block of `async with message` |
+| `process` | CONSUMER | handling one message, until it is settled or its `with` block ends |
 | `ack`, `nack` | CLIENT | settling messages, that is, reporting their outcome |
 
 A message's headers carry the context of the span that created it, and the consumer's spans link to
 that one.
 
 The program that begins a trace decides whether it is sampled. Nothing is traced under a current
-span that is not sampled, nor for messages that are not. A message that already has a `traceparent`
-keeps it.
+span that is not sampled, nor for messages that are not, but their handlers inherit that decision.
+A message that already has a `traceparent` keeps it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +31,7 @@ from opentelemetry import context as otel_context
 from opentelemetry import trace
 from opentelemetry.trace import Link, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
 from spillway.client.model import Receipt, Record
-from spillway.client.outcomes import ACK, EXTEND, SKIP
+from spillway.client.outcomes import ACK, EXTEND, SKIP, Outcome
 from spillway.contract.version import VERSION
 from spillway.system.telemetry import names
 from spillway.system.telemetry.context import (
@@ -46,6 +47,9 @@ from spillway.system.telemetry.names import LINKS_MAX
 if TYPE_CHECKING:
     from opentelemetry.trace import Span, TracerProvider
     from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
+
+# Has the span that `Handling.enter` has made the current one, and the context before that.
+_ENTERED = otel_context.create_key("spillway.handling")
 
 
 class Tracing:
@@ -157,15 +161,34 @@ class Tracing:
             start_time=begin_ns,
         ).end()
 
-    def processing(self, message: LeasedMessage) -> Processing | None:
-        """Begins the span of handling a message. Returns None if the message is not sampled."""
-        traced = message.run.traced
-        context = traced.get(message.position) if traced else None
-        return None if context is None else self.process(message.run, message, context)
+    def handling(self, message: LeasedMessage) -> Handling | None:
+        """Begins the span of handling a message. Returns None if the message has no trace."""
+        context = _context_in(message.headers)
+        if context is None:
+            return None
+        self.leave()
+        if context.trace_flags.sampled:
+            return Handling(self._process_span(message.run, message, context))
+        return Handling(trace.get_current_span(_parent([context])), is_own=False)
+
+    def continue_run(self, run: LeasedRun) -> None:
+        """Makes the first trace among a run's messages the current one, until `leave`."""
+        for headers in run.headers_of_messages():
+            if (context := _context_in(headers)) is not None:
+                Handling(trace.get_current_span(_parent([context])), is_own=False).enter()
+                return
+
+    @staticmethod
+    def leave() -> None:
+        """Leaves the trace of the last message that this task or thread has taken."""
+        Handling.leave()
 
     def process(self, run: Any, message: Any, context: SpanContext) -> Processing:
         """Begins the span of handling a sampled message. It is the current span until
         `Processing.end`."""
+        return Processing(self._process_span(run, message, context))
+
+    def _process_span(self, run: Any, message: Any, context: SpanContext) -> Span:
         attributes: dict[str, str | int] = {
             names.SYSTEM: names.SYSTEM_NAME,
             names.OPERATION_NAME: "process",
@@ -179,14 +202,12 @@ class Tracing:
         }
         if message.id:
             attributes[names.MESSAGE_ID] = message.id
-        return Processing(
-            self._tracer.start_span(
-                f"process {run.destination}",
-                _parent([context]),
-                SpanKind.CONSUMER,
-                attributes,
-                [Link(context)],
-            )
+        return self._tracer.start_span(
+            f"process {run.destination}",
+            _parent([context]),
+            SpanKind.CONSUMER,
+            attributes,
+            [Link(context)],
         )
 
     def replace_message_id(self, message_id: str) -> None:
@@ -358,11 +379,56 @@ class Processing:
         self.span.end()
 
 
+class Handling:
+    """Keeps a message's trace current for its handler.
+
+    A loop that settles by a method has no block whose end could leave the trace, and may settle
+    first and work afterwards. So the trace stays current until the handler takes its next message.
+    """
+
+    __slots__ = ("_is_open", "_span")
+
+    def __init__(self, span: Span, *, is_own: bool = True) -> None:
+        """`is_own` says that the span was made for this handling, and ends with it."""
+        self._span = span
+        self._is_open = is_own
+
+    def enter(self) -> None:
+        """Makes the span the current one."""
+        self.leave()
+        outer = otel_context.get_current()
+        inner = trace.set_span_in_context(self._span, outer)
+        otel_context.attach(otel_context.set_value(_ENTERED, (self._span, outer), inner))
+
+    @staticmethod
+    def leave() -> None:
+        """Undoes `enter`, unless the program has made another span the current one since. It uses
+        no token, because a token is valid only in the task that made it."""
+        entered: Any = otel_context.get_value(_ENTERED)
+        if entered is not None and trace.get_current_span() is entered[0]:
+            otel_context.attach(entered[1])
+
+    def end(self, error: BaseException | None) -> None:
+        """Ends the span, once."""
+        if self._is_open:
+            self._is_open = False
+            if error is not None and not isinstance(error, Outcome):
+                with suppress(Exception):  # Its `__str__` may be broken.
+                    self._span.record_exception(error)
+            fail(self._span, error)
+            self._span.end()
+
+
 def remote(headers: Mapping[str, str]) -> SpanContext | None:
     """Returns the context in a message's headers, or None if it is not sampled."""
     found = headers.get(TRACEPARENT)
     if found is None or len(found) != LENGTH or not is_sampled(found.encode("latin-1", "replace")):
         return None
+    return _context_in(headers)
+
+
+def _context_in(headers: Mapping[str, str]) -> SpanContext | None:
+    """Returns the context in a message's headers, sampled or not."""
     context = of_headers(headers)
     if context is None:
         return None
@@ -371,7 +437,7 @@ def remote(headers: Mapping[str, str]) -> SpanContext | None:
         context.trace_id,
         context.span_id,
         True,  # the span is remote
-        TraceFlags(TraceFlags.SAMPLED),
+        TraceFlags(TraceFlags.SAMPLED if context.sampled else TraceFlags.DEFAULT),
         TraceState.from_header([state]) if state else None,
     )
 

@@ -25,3 +25,16 @@ def tracing(provider: TracerProvider | None = None) -> Tracing | None:
     from spillway.client.spans import Tracing
 
     return Tracing(provider)
+
+
+class LateTracing:
+    """Looks for the process's provider until there is one, because a program may set it after it
+    has made its client."""
+
+    def __init__(self, provider: TracerProvider | None = None) -> None:
+        self._found = None if provider is None else tracing(provider)
+
+    def __call__(self) -> Tracing | None:
+        if self._found is None:
+            self._found = tracing()
+        return self._found

@@ -170,5 +170,6 @@ class ClientBroker:
             run_messages_max=1,
             lease_seconds=lease_seconds,
             endpoints=True,
+            isolates=False,
         ) as consumer:
             yield consumer.runs()

@@ -70,7 +70,9 @@ class Ingester:
             return
         async with AsyncExitStack() as stack:
             consumer = await stack.enter_async_context(
-                self._client.consumer(self._rules.overflow, credit_messages=MESSAGES_MAX)
+                self._client.consumer(
+                    self._rules.overflow, credit_messages=MESSAGES_MAX, isolates=False
+                )
             )
             tasks = [
                 asyncio.create_task(self._forwarder.run(consumer)),

@@ -135,7 +135,10 @@ class Loader:
             async with (
                 self._client.producer() as producer,
                 self._client.consumer(
-                    name, name=self._settings.name or "loader", credit_messages=LEASES_MAX
+                    name,
+                    name=self._settings.name or "loader",
+                    credit_messages=LEASES_MAX,
+                    isolates=False,
                 ) as consumer,
                 asyncio.TaskGroup() as tasks,
             ):

@@ -11,10 +11,11 @@ first, and hands the run out only if that succeeds.
 A new stream names the leases that the consumer still holds. So messages that were lost on the way
 are ready again at once, instead of when their lease expires.
 
-`lease_streams` keeps the streams going, `held_leases` decides what to do with leases, and
-`settlements` sends their outcomes. Methods marked "For streams" or "For runs" are callbacks of
-those objects. They are public only so that those can call them, and are not meant for applications.
-The methods with empty bodies are hooks for the subclass `OnDemandConsumer`.
+`lease_streams` keeps the streams going, `held_leases` decides what to do with leases, `handout`
+gives them to handlers, and `settlements` sends their outcomes. Methods marked "For streams" or
+"For runs" are callbacks of those objects. They are public only so that those can call them, and are
+not meant for applications. The methods with empty bodies are hooks for the subclass
+`OnDemandConsumer`.
 """
 
 from __future__ import annotations
@@ -23,15 +24,23 @@ import asyncio
 import enum
 import logging
 import time
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, ClassVar, Self
 
+from spillway.client.consumer.handout import Handout
+from spillway.client.consumer.iterators import MessageIterator, RunIterator
 from spillway.client.consumer.lease_streams import FORWARD_SECONDS, LeaseStream
+from spillway.client.consumer.prefetch import Prefetch
 from spillway.client.consumer.settlements import Settler
-from spillway.client.consumer.single_messages import MessageIterator, SingleMessages
-from spillway.client.errors import Closed, InvalidArgument, SpillwayError, check_seconds, wrong_type
+from spillway.client.errors import (
+    Closed,
+    InvalidArgument,
+    SpillwayError,
+    StaleLease,
+    check_seconds,
+    wrong_type,
+)
 from spillway.client.held_leases import Credits, HeldLeases
 from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
 from spillway.client.net import frames
@@ -48,6 +57,7 @@ from spillway.contract.limits import (
     RUN_MESSAGES_MAX,
     SUBSCRIBE_DESTINATIONS_MAX,
 )
+from spillway.contract.reasons import ACCOUNTABLE, UNSEEN
 from spillway.v1 import queue_service_pb2 as pb
 
 if TYPE_CHECKING:
@@ -55,12 +65,12 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("spillway.client")
 
-CREDIT_MESSAGES = 256
 CREDIT_BYTES = 16 << 20
 LEASE_TOTAL_SECONDS = 3600.0
 # How long the consumer waits after a change of leader, before it reports to both nodes which leases
 # arrived.
 RESUBSCRIBE_SECONDS = 0.25
+BLOCKS_SECONDS = 0.02  # how often a closing consumer looks whether its handlers have finished
 
 
 class ConsumerState(enum.Enum):
@@ -90,20 +100,21 @@ class Consumer:
         destinations: Sequence[str],
         *,
         name: str = "",
-        credit_messages: int = CREDIT_MESSAGES,
+        credit_messages: int | None = None,
         credit_bytes: int = CREDIT_BYTES,
         run_messages_max: int = 0,
         lease_seconds: float | None = None,
         lease_total_max: float = LEASE_TOTAL_SECONDS,
         on_stale: Callable[[LeasedRun, SpillwayError], None] | None = None,
         close_timeout: float = 10.0,
-        tracing: Tracing | None = None,
+        tracing: Callable[[], Tracing | None] | None = None,
         endpoints: bool = False,
+        isolates: bool = True,
     ) -> None:
         _check(
             destinations,
             name,
-            credit_messages,
+            1 if credit_messages is None else credit_messages,
             credit_bytes,
             run_messages_max,
             lease_seconds,
@@ -114,7 +125,7 @@ class Consumer:
         self.destinations = tuple(destinations)
         self.name = name
         self.session = unique_id()
-        self.credits = self._credits(credit_messages, credit_bytes)
+        self.credits = self._credits(credit_messages or 1, credit_bytes)
         self._held: HeldLeases[LeasedRun, LeaseStream] = HeldLeases(
             self.credits, lease_seconds, lease_total_max
         )
@@ -122,7 +133,10 @@ class Consumer:
         # of a call that it abandons.
         self.delivering = self._held.delivering
         self.on_stale = on_stale
-        self.tracing = tracing
+        self._find_tracing = tracing
+        self.tracing = None if tracing is None else tracing()
+        # With a credit of one, a crash has only one message to blame anyway.
+        self._isolates = isolates and credit_messages != 1
         self._router = router
         self._run_messages_max = run_messages_max
         self._endpoints = endpoints  # whether each run includes its tenant's HTTP settings
@@ -137,8 +151,13 @@ class Consumer:
         self._forward_timer: asyncio.TimerHandle | None = None
         self._closing_streams: set[asyncio.Task[None]] = set()
 
-        self._waiters: deque[asyncio.Future[None]] = deque()
-        self._messages = SingleMessages(self.next_run)
+        self.handout = Handout(
+            self._held,
+            Prefetch(credit_messages, run_messages_max),
+            self.replan,
+            self._make_accountable,
+            self._received,
+        )
 
         self._replanning = False
         self._replan_timer: asyncio.TimerHandle | None = None
@@ -149,6 +168,7 @@ class Consumer:
         # again.
         self._moved: dict[str, None] = {}
         self._fatal: SpillwayError | None = None
+        self._closing: asyncio.Event | None = None  # is set when `close` has finished
         self._closed = False
         self._warned: set[type[SpillwayError]] = set()
         self._warned_lag = False
@@ -172,6 +192,7 @@ class Consumer:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        self.leave_trace()
         await self.close()
 
     @property
@@ -202,14 +223,13 @@ class Consumer:
 
     async def next_run(self, timeout: float | None = None) -> LeasedRun | None:
         """Returns the next run, or None after `timeout` seconds without one. Raises Closed once the
-        consumer is closed, and the broker's error if it permanently rejected the subscription."""
-        if timeout is None:
-            return await self._take()
-        try:
-            async with asyncio.timeout(timeout):
-                return await self._take()
-        except TimeoutError:
-            return None
+        consumer is drained or closed, and the broker's error if it permanently rejected the
+        subscription."""
+        self.leave_trace()
+        run = await self.handout.take_run(id(asyncio.current_task()), timeout)
+        if run is not None and self.tracing is not None:
+            self.tracing.continue_run(run)
+        return run
 
     async def next_message(self, timeout: float | None = None) -> LeasedMessage | None:
         """Returns the next message, or None after `timeout` seconds without one. Raises the same
@@ -217,46 +237,28 @@ class Consumer:
 
         Concurrent callers may get messages of the same queue. To keep the order in several tasks,
         iterate over the consumer instead."""
-        return await self._messages.take(timeout)
+        self.leave_trace()
+        message = await self.handout.take_message(id(asyncio.current_task()), timeout)
+        if message is not None:
+            message.continue_trace()
+        return message
 
     def __aiter__(self) -> AsyncIterator[LeasedMessage]:
-        return MessageIterator(self._messages)
+        return MessageIterator(self.handout, self.leave_trace)
 
     def runs(self) -> AsyncIterator[LeasedRun]:
-        """Iterates over runs: the fast path. Ends when the consumer is closed."""
-        return _UntilClosed(self._take)
+        """Iterates over runs: the fast path. Ends when the consumer is drained or closed."""
+        return RunIterator(self.next_run)
 
-    async def _take(self) -> LeasedRun:
-        while True:
-            run = self._held.start()
-            if run is not None:
-                if self.tracing is not None:
-                    self.tracing.received(run, self.name, time.time_ns())
-                return run
+    def leave_trace(self) -> None:
+        """Leaves the trace of the last message that this task or thread has taken. For
+        iterators."""
+        if self.tracing is not None:
+            self.tracing.leave()
 
-            if self._fatal is not None:
-                raise self._fatal
-            if self._closed:
-                raise Closed("the consumer is closed")
-
-            waiter: asyncio.Future[None] = self._loop.create_future()
-            self._waiters.append(waiter)
-            try:
-                await waiter
-            except asyncio.CancelledError:
-                if waiter in self._waiters:
-                    self._waiters.remove(waiter)
-                elif not waiter.cancelled():
-                    self._wake(1)  # another waiter can take the run
-                raise
-
-    def _wake(self, count: int) -> None:
-        waiters = self._waiters
-        while waiters and count > 0:
-            waiter = waiters.popleft()
-            if not waiter.done():
-                waiter.set_result(None)
-                count -= 1
+    def _received(self, run: LeasedRun) -> None:
+        if self.tracing is not None:
+            self.tracing.received(run, self.name, time.time_ns())
 
     # Streams
 
@@ -267,13 +269,14 @@ class Consumer:
         subscribe = pb.Subscribe(
             destinations=self.destinations,
             consumer=self.name,
-            credit=pb.Credit(messages=max(messages, 0), bytes=max(bytes, 0)),
+            credit=self._credit(max(messages, 0), max(bytes, 0)),
             run_messages_max=self._run_messages_max,
             local_only=local_only,
             session=self.session,
             stream=opening.number,
             streams_open=opening.delivering,
             endpoints=self._endpoints,
+            isolates=self._isolates,
             # With many nodes, each is asked to say when it has no work, so that its credit can go
             # to the others.
             hints=local_only and len(self._router.watch.current.nodes) >= HINTS_FROM,
@@ -420,7 +423,7 @@ class Consumer:
         """Makes iterators raise the error with which the broker permanently rejected the
         subscription. For streams."""
         self._fatal = error
-        self._wake(len(self._waiters))
+        self.handout.end(error)
 
     def stream_opening(self, stream: LeaseStream) -> None:
         """Notes that a stream is being opened. For streams."""
@@ -437,8 +440,15 @@ class Consumer:
             self.credits.hinted(stream, response.dry, self._loop.time())
             self.replan()
         if response.wanted:  # it wants leases back, for consumers that have no work
-            for run in self._held.spare(stream, response.wanted):
-                run.release()
+            self.handout.give_way(stream, response.wanted)
+        if response.urgent and isinstance(self.credits, CreditSplitter):
+            self.credits.urged(stream)
+        if response.revoked:
+            revoked = {(lease.shard, lease.fencing_token) for lease in response.revoked}
+            for run in [run for run in self._held.live if not run.ended]:
+                if (run.shard, run.fencing_token) in revoked:
+                    self._lose(run, StaleLease(f"{run!r} was revoked"), bool(run.taken_at))
+            self.handout.follow_suspect()
 
     # Credit
 
@@ -451,7 +461,11 @@ class Consumer:
         if not messages and not bytes_:
             return None
         stream.owed_messages = stream.owed_bytes = 0
-        return pb.LeaseRequest(credit=pb.Credit(messages=messages, bytes=bytes_))
+        return pb.LeaseRequest(credit=self._credit(messages, bytes_))
+
+    def _credit(self, messages: int, bytes: int) -> pb.Credit:
+        run_messages_max = self.handout.prefetch.run_messages_max
+        return pb.Credit(messages=messages, bytes=bytes, run_messages_max=run_messages_max)
 
     def replan(self) -> None:
         """Splits the credit again soon, at most once in each turn of the loop. For streams."""
@@ -472,6 +486,12 @@ class Consumer:
         preferred = [s for s in streams if s.node in leaders] or list(streams)
         if self._forwarded is not None:
             preferred.append(self._forwarded)
+        credits = self.credits
+        if isinstance(credits, CreditSplitter):
+            promised = credits.messages_max - credits.free_messages
+            credits.messages_max = self.handout.credit(
+                credits.messages_out, promised, len(preferred)
+            )
         self.credits.prefer(preferred)
         for stream, messages, bytes_ in self.credits.plan(now):
             stream.owe(messages, bytes_)  # The stream sends this change with its next request.
@@ -487,6 +507,8 @@ class Consumer:
 
     def delivered(self, stream: LeaseStream, response: pb.LeaseResponse, now: float) -> None:
         """Handles a frame of new leases. For streams."""
+        if self.tracing is None and self._find_tracing is not None:
+            self.tracing = self._find_tracing()
         runs = []
         for granted in response.runs:
             # No broker sends an empty run, and it could not be settled.
@@ -498,7 +520,7 @@ class Consumer:
             stream, runs, now, time.time(), closing=self._closed
         )
         for run in surplus:
-            run.release()
+            run.give_back()
         self._hand_out(ready)
         for run in doubtful:  # these may have expired on the way, and an extension will tell
             self._extend(run)
@@ -521,9 +543,7 @@ class Consumer:
 
     def _hand_out(self, runs: list[LeasedRun]) -> None:
         """Offers runs to handlers."""
-        self._held.unstarted.extend(runs)
-        if self._waiters:
-            self._wake(len(runs))
+        self.handout.offer(runs)
 
     def submit(self, settlement: Settlement) -> None:
         """Sends a settlement. For runs."""
@@ -553,22 +573,28 @@ class Consumer:
                     self._hand_out([run])
             elif held.settled(run, settlement.upto):
                 self.replan()
-            return
+        else:
+            if isinstance(error, InvalidArgument):
+                # The policy allows no extension, but the refusal proves that the lease still
+                # existed. Without that proof, all leases of a leader whose clock differs would stay
+                # doubtful.
+                held.confirm(run)
+            # The application learns of the loss either from the settlement that it awaits, or
+            # through `on_stale`.
+            self._lose(run, error, not settlement.awaited and settlement.reason != UNSEEN)
+        self.handout.follow_suspect()
 
-        if isinstance(error, InvalidArgument):
-            # The policy allows no extension, but the refusal proves that the lease still existed.
-            # Without that proof, all leases of a leader whose clock differs would stay doubtful.
-            held.confirm(run)
+    def _lose(self, run: LeasedRun, error: SpillwayError, reports: bool) -> None:
+        held = self._held
         run.lost()
         stream = held.live.get(run)  # Read it first, because `settled` removes the run from `live`.
         if held.settled(run, run.count):  # All its remaining credit comes back.
             self.replan()
-        # The application never saw a doubtful run, so it is not told of the loss. Of any other run
-        # it learns either from the settlement that it awaits, or through `on_stale`.
+        # The application never saw a doubtful run, so it is not told of the loss.
         if held.end_doubt(run):
             if stream is not None:
                 self._came_too_late(run, stream)
-        elif not settlement.awaited and not self._closed:
+        elif reports and not self._closed:
             self._report_stale(run, error)
 
     def _came_too_late(self, run: LeasedRun, stream: LeaseStream) -> None:
@@ -602,8 +628,10 @@ class Consumer:
         due = self._held.due(now)
         for run in due.given_up:
             log.warning("%r has been held for lease_total_max; it will expire", run)
+            if self._isolates:
+                self._make_accountable(run)
         for run in due.untaken:
-            run.release()
+            run.give_back()
         for run in due.extend:
             self._extend(run)
 
@@ -615,25 +643,71 @@ class Consumer:
         # An extension settles no message, so it has no position, sequence number or reason.
         self.submit(Settlement(run, EXTEND, 0, 0, run.lease_seconds, ""))
 
+    def _make_accountable(self, run: LeasedRun) -> Settlement:
+        """Tells the node that an expiry is the fault of the run's present message. The shortest
+        extension carries that."""
+        settlement = Settlement(run, EXTEND, 0, 0, 0.001, ACCOUNTABLE)
+        self.submit(settlement)
+        return settlement
+
     # The end
 
+    def drain(self) -> None:
+        """Begins a graceful stop, as on SIGTERM: stops leasing, gives back what no handler has
+        begun, and ends all loops after their present message. Running jobs keep their leases. It
+        returns at once, and may be called from a signal handler or from any thread."""
+        if self.handout.ended is None and not self._loop.is_closed():
+            self.handout.ended = Closed("the consumer is drained")
+            self._loop.call_soon_threadsafe(self._drain)
+
+    def _drain(self) -> None:
+        if not self._closed:
+            self.handout.end(Closed("the consumer is drained"))
+
+    def abandon(self) -> None:
+        """Gives back the running jobs, too, so that `close` does not wait for them. For workers."""
+        self._drain()
+        for run in list(self._held.live):
+            run.release()
+
+    async def _wait_for_blocks(self) -> None:
+        """Waits for the messages that other tasks or threads are handling in a `with` block."""
+        deadline = self._loop.time() + self._close_timeout
+        while self._loop.time() < deadline:
+            if not any(run.blocks and not run.ended for run in self._held.live):
+                return
+            await asyncio.sleep(BLOCKS_SECONDS)
+
     async def close(self) -> None:
-        """Stops leasing, gives back messages that are not settled, and waits for settlements.
-        `close_timeout` limits that wait. Ending the streams before it can take a moment more."""
-        if self._closed:
+        """Drains the consumer, and waits for the `with` blocks of running jobs. Then gives back the
+        messages that are not settled, and waits for the settlements. `close_timeout` limits each
+        wait. Ending the streams can take a moment more."""
+        if self._closing is not None:
+            await self._closing.wait()
             return
+        self._closing = asyncio.Event()
+        self.handout.end(Closed("the consumer is closed"))
+        failure: BaseException | None = None
+        try:
+            await self._wait_for_blocks()
+        except asyncio.CancelledError as error:
+            failure = error
+        try:
+            await self._close(failure)
+        finally:
+            self._closing.set()
+
+    async def _close(self, failure: BaseException | None) -> None:
         self._closed = True
         self._router.watch.forget(self._topology_changed)
         for timer in (self._replan_timer, self._resubscribe_timer, self._forward_timer):
             if timer is not None:
                 timer.cancel()
-        self._wake(len(self._waiters))
 
         streams = [
             *self._streams.values(),
             *([self._forwarded] if self._forwarded is not None else []),
         ]
-        failure: BaseException | None = None
         try:
             await asyncio.gather(
                 *(stream.close() for stream in streams),
@@ -654,7 +728,6 @@ class Consumer:
             if self._extend_timer is not None:
                 self._extend_timer.cancel()
 
-            self._held.unstarted.clear()
             for run in list(self._held.live):
                 if not run.ended:
                     run.release()
@@ -676,25 +749,6 @@ class Consumer:
             if running is not None:
                 running.cancel()
         await self._settler.close()
-
-
-class _UntilClosed[T]:
-    """Iterates over what a consumer hands out. Unlike a generator, it can be shared by tasks, and
-    outlives a cancellation."""
-
-    def __init__(self, take: Callable[[], Awaitable[T | None]]) -> None:
-        self._take = take
-
-    def __aiter__(self) -> _UntilClosed[T]:
-        return self
-
-    async def __anext__(self) -> T:
-        try:
-            taken = await self._take()
-        except Closed:
-            raise StopAsyncIteration from None
-        assert taken is not None
-        return taken
 
 
 def _check(

@@ -18,8 +18,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
 from spillway.client.consumer.consumer import Consumer
@@ -126,7 +125,7 @@ class OnDemandConsumer(Consumer):
         name: str = "",
         lease_seconds: float | None = None,
         http_only: bool = False,
-        tracing: Tracing | None = None,
+        tracing: Callable[[], Tracing | None] | None = None,
         endpoints: bool = False,
         gather_seconds: float = 0.0,
         zone: str = "",
@@ -155,6 +154,7 @@ class OnDemandConsumer(Consumer):
             channels,
             destinations,
             name=name,
+            credit_messages=1,  # Nodes ignore it. Unlike the default, it needs no measurements.
             lease_seconds=lease_seconds,
             tracing=tracing,
             endpoints=endpoints,
@@ -380,8 +380,7 @@ class OnDemandConsumer(Consumer):
             bundle = self._bundles.pop(run, None)
             if run.ended:
                 continue
-            if self.tracing is not None:
-                self.tracing.received(run, self.name, time.time_ns())
+            self._received(run)
             if bundle is None:
                 self._listener.came(self._held.live[run].node, run)
             elif bundle:

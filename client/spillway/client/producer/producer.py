@@ -302,7 +302,7 @@ class Producer:
         producer_id: str | None = None,
         payload_bytes_max: int,
         close_timeout: float = 30.0,
-        tracing: Tracing | None = None,
+        tracing: Callable[[], Tracing | None] = lambda: None,
     ) -> None:
         self.linger = linger
         self.payload_bytes_max = payload_bytes_max
@@ -404,9 +404,9 @@ class Producer:
         record = record_type(lane)(
             destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id
         )
-        if self._tracing is None:
+        if (tracing := self._tracing()) is None:
             return await self._send(record, timeout)
-        with self._tracing.sending(record) as sending:
+        with tracing.sending(record) as sending:
             receipt = await self._send(sending.record, timeout)
             sending.stored(receipt)
             return receipt
@@ -466,10 +466,10 @@ class Producer:
         record = record_type(lane)(
             destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id
         )
-        if self._tracing is None:
+        if (tracing := self._tracing()) is None:
             return self._send_nowait(record)
         # The span outlasts this call, so it is ended by hand instead of by a `with` block.
-        sending = self._tracing.sending(record)
+        sending = tracing.sending(record)
         try:
             future = self._send_nowait(sending.record)
         except BaseException as error:
@@ -502,10 +502,10 @@ class Producer:
         the later records of its queue fail too, so resending the failed records preserves their
         order.
         """
-        if self._tracing is None:
+        if (tracing := self._tracing()) is None:
             return await self._send_many(records, timeout)
         begin = time.time_ns()
-        traced = [self._tracing.creating(record) for record in records]
+        traced = [tracing.creating(record) for record in records]
         created = [context for _, context in traced if context is not None]
         failed: BaseException | None = None
         try:
@@ -515,7 +515,7 @@ class Producer:
             raise
         finally:
             if created:
-                self._tracing.sent_many(begin, created, len(traced), failed)
+                tracing.sent_many(begin, created, len(traced), failed)
 
     async def _send_many(self, records: Iterable[Record], timeout: float | None) -> list[Receipt]:
         deadline = None if timeout is None else self._loop.time() + timeout

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 
 from spillway.client.errors import InvalidArgument
-from spillway.client.programs.servers import LIVE, READY, Probes, serve_pages
+from spillway.client.programs.servers import LIVE, READY, cannot_listen, serve_pages, serve_probes
 from spillway.system.telemetry import logs
 from spillway.system.telemetry.endpoint import is_http
 from spillway.system.telemetry.metrics import Family
@@ -91,17 +91,12 @@ async def publish(
             "--otlp-endpoint",
             f"{options.otlp_endpoint!r} is not http://host:port or https://host:port",
         )
-    for flag, what, address, server, path in (
-        ("--probe-listen", "probes", options.probe_listen, Probes(unready), READY),
-        ("--metrics-listen", "metrics", options.metrics_listen, ScrapeServer(collect), PATH),
-    ):
-        try:
-            if address:
-                await serve_pages(stack, what, address, server, path)
-        except OSError as error:
-            raise InvalidArgument(
-                flag, f"cannot listen on this address: {error.strerror or error}"
-            ) from None
+    await serve_probes(stack, "--probe-listen", options.probe_listen, unready)
+    try:
+        if address := options.metrics_listen:
+            await serve_pages(stack, "metrics", address, ScrapeServer(collect), PATH)
+    except OSError as error:
+        raise cannot_listen("--metrics-listen", error) from None
     if options.otlp_endpoint:
         from spillway.system.telemetry import otlp
 

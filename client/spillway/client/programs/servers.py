@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 
+from spillway.client.errors import InvalidArgument
 from spillway.system.telemetry.scrape import Answer, Fields, PageServer
 
 log = logging.getLogger("spillway")
@@ -53,6 +54,23 @@ async def serve_pages(
     port = await server.start(host, port)
     stack.push_async_callback(server.stop)
     log.info("%s on http://%s:%d%s", what, f"[{host}]" if ":" in host else host, port, path)
+
+
+async def serve_probes(
+    stack: AsyncExitStack, option: str, address: str, unready: Callable[[], str]
+) -> None:
+    """Serves the health checks until the stack is left, unless the address is empty. Raises
+    InvalidArgument, which names the `option`."""
+    try:
+        if address:
+            await serve_pages(stack, "probes", address, Probes(unready), READY)
+    except OSError as error:
+        raise cannot_listen(option, error) from None
+
+
+def cannot_listen(option: str, error: OSError) -> InvalidArgument:
+    """Returns the error for an option whose address cannot be used."""
+    return InvalidArgument(option, f"cannot listen on this address: {error.strerror or error}")
 
 
 def event_loop() -> asyncio.AbstractEventLoop:

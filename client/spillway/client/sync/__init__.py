@@ -19,7 +19,8 @@ scripts/sync_client.py.
 
 from spillway.client.errors import SpillwayError
 from spillway.client.sync.admin import Admin, Cluster
-from spillway.client.sync.client import Client, Consumer, Producer
+from spillway.client.sync.client import Client, Producer
+from spillway.client.sync.consumer import Consumer
 from spillway.client.sync.leases import LeasedMessage, LeasedRun, _message_elsewhere, _run_elsewhere
 
 # Pickles name these functions, and processes of different versions exchange pickles.

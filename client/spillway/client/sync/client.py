@@ -1,8 +1,8 @@
-"""Defines the blocking `Client`, `Producer` and `Consumer`, for programs without asyncio.
+"""Defines the blocking `Client` and `Producer`, for programs without asyncio.
 
 Each wraps its asyncio counterpart, which runs in a background thread. Most methods are generated,
 in `client_methods`. This module has the parts that differ: starting the thread, handling forks,
-`with` blocks and iteration.
+and `with` blocks.
 """
 
 from __future__ import annotations
@@ -10,8 +10,7 @@ from __future__ import annotations
 import asyncio
 import atexit
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
 from multiprocessing import parent_process
 from multiprocessing.util import Finalize
 from types import TracebackType
@@ -20,8 +19,8 @@ from typing import Any
 from spillway.client import forks
 from spillway.client.errors import Closed
 from spillway.client.producer import producer as aio_producer
-from spillway.client.sync.client_methods import ClientMethods, ConsumerMethods, ProducerMethods
-from spillway.client.sync.leases import LeasedMessage, LeasedRun
+from spillway.client.sync.client_methods import ClientMethods, ProducerMethods
+from spillway.client.sync.consumer import Consumer
 from spillway.client.sync.loop_thread import LoopThread
 
 log = logging.getLogger("spillway.client")
@@ -138,38 +137,3 @@ class Producer(ProducerMethods):
         traceback: TracebackType | None,
     ) -> None:
         self.close()
-
-
-class Consumer(ConsumerMethods):
-    """Leases messages; see `spillway.client.Consumer`. Iterate over it for messages, or over
-    `runs()`."""
-
-    def __enter__(self) -> Consumer:
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        self.close()
-
-    def __iter__(self) -> Iterator[LeasedMessage]:
-        messages = aiter(self._consumer)
-
-        async def take() -> LeasedMessage | None:
-            leased = await anext(messages, None)
-            return None if leased is None else LeasedMessage(leased, self._loop)
-
-        return _until_closed(lambda: self._loop.run(take()))
-
-    def runs(self) -> Iterator[LeasedRun]:
-        """See `spillway.client.Consumer.runs`."""
-        return _until_closed(self.next_run)
-
-
-def _until_closed[T](take: Callable[[], T | None]) -> Iterator[T]:
-    with suppress(Closed):
-        while (taken := take()) is not None:
-            yield taken

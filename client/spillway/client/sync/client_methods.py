@@ -3,7 +3,7 @@
 """Defines the base classes of the blocking `Client`, `Producer` and `Consumer`.
 
 Each method hands a call of the asyncio client to a `LoopThread`. Its `run` waits for the result,
-and its `submit` returns a future. The subclasses in `client.py` add `with` blocks and iteration.
+and its `submit` returns a future. The subclasses add `with` blocks and iteration.
 
 A forked process does not inherit that thread. There, `running` and `_here` first make a new client
 or producer, while a consumer raises Forked. `flush` and `close` must not wait for the parent's
@@ -30,7 +30,6 @@ from spillway.client.model import Receipt, Record
 from spillway.client.net.topology import Topology
 from spillway.client.producer import producer as aio_producer
 from spillway.client.sync.admin import Admin, Cluster
-from spillway.client.sync.leases import LeasedMessage, LeasedRun
 from spillway.client.sync.loop_thread import LoopThread
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
@@ -225,22 +224,8 @@ class ConsumerMethods:
         """The consumer's current state."""
         return self._consumer.state
 
-    def next_run(self, timeout: float | None = None) -> LeasedRun | None:
-        """Returns the next run, or None after `timeout` seconds without one. Raises Closed once the
-        consumer is closed, and the broker's error if it permanently rejected the subscription."""
-        leased = self._loop.run(self._consumer.next_run(timeout))
-        return None if leased is None else LeasedRun(leased, self._loop)
-
-    def next_message(self, timeout: float | None = None) -> LeasedMessage | None:
-        """Returns the next message, or None after `timeout` seconds without one. Raises the same
-        errors as `next_run`.
-
-        Concurrent callers may get messages of the same queue. To keep the order in several tasks,
-        iterate over the consumer instead."""
-        leased = self._loop.run(self._consumer.next_message(timeout))
-        return None if leased is None else LeasedMessage(leased, self._loop)
-
     def close(self) -> None:
-        """Stops leasing, gives back messages that are not settled, and waits for settlements.
-        `close_timeout` limits that wait. Ending the streams before it can take a moment more."""
+        """Drains the consumer, and waits for the `with` blocks of running jobs. Then gives back the
+        messages that are not settled, and waits for the settlements. `close_timeout` limits each
+        wait. Ending the streams can take a moment more."""
         self._loop.end(self._consumer.close())

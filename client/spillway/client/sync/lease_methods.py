@@ -4,6 +4,8 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 from spillway.client import leases as aio_leases
 from spillway.client.model import Gap
 from spillway.client.sync.loop_thread import LoopThread
@@ -182,6 +184,11 @@ class LeasedMessageMethods:
         return self._leased.attempt
 
     @property
+    def enqueue_time(self) -> datetime:
+        """When the broker accepted it. Raises InternalError if the broker sent no valid time."""
+        return self._leased.enqueue_time
+
+    @property
     def id(self) -> str:
         """The producer's own id of the event; may be empty."""
         return self._leased.id
@@ -195,3 +202,13 @@ class LeasedMessageMethods:
     def payload(self) -> bytes:
         """The payload, exactly as the producer sent it."""
         return self._leased.payload
+
+    @property
+    def label(self) -> str:
+        """Names the message in logs, by its id or else its receipt, and with its attempt."""
+        return self._leased.label
+
+    @property
+    def settled(self) -> bool:
+        """Whether an outcome was chosen, or the lease ended."""
+        return self._leased.settled

@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any
 
 from spillway.client import leases as aio_leases
+from spillway.client.outcomes import is_shutdown
 from spillway.client.sync.lease_methods import LeasedMessageMethods, LeasedRunMethods
 from spillway.client.sync.loop_thread import LoopThread
 
@@ -77,12 +78,15 @@ class LeasedMessage(LeasedMessageMethods):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool:
-        processing, self._leased.processing = self._leased.processing, None
         try:
-            return self._loop.call(self._leased.settle_by, error)
+            return self._loop.call(self._leased.settle_by, error, is_shutdown(error))
         finally:
-            if processing is not None:
-                processing.end(error)
+            self._leased.end_block(error)
+
+    def fail_in_loop(self, error: Exception) -> None:
+        """Ends its `with` block from the event loop, because its thread is stuck. For workers."""
+        self._leased.settle_by(error)
+        self._leased.end_block(error)
 
 
 class _NoLoop(LoopThread):

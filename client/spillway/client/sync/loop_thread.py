@@ -118,3 +118,12 @@ class LoopThread:
         if not self.elsewhere:
             self.loop.call_soon_threadsafe(self.loop.stop)
             self.thread.join()
+
+
+class RunningLoop(LoopThread):
+    """Lets other threads use the event loop that is running in this one."""
+
+    def __init__(self) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.thread = threading.current_thread()
+        self._process = os.getpid()

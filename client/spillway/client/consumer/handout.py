@@ -1,0 +1,262 @@
+"""Hands a consumer's leases to its handlers, and gives back what they should not begin.
+
+`prefetch` says how much they will begin soon, and `tails` keeps the order of a run.
+
+A node marks a message as a *suspect* if it may have crashed other consumers. A crash must then have
+no other explanation. So the consumer takes nothing else, waits for its running jobs to end, makes
+itself *accountable* for the lease, and only then hands the message out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable
+
+from spillway.client.consumer.lease_streams import LeaseStream
+from spillway.client.consumer.prefetch import MESSAGES_MAX, RUN_SECONDS, STEP_SECONDS, Prefetch
+from spillway.client.consumer.tails import Tails
+from spillway.client.errors import Closed, SpillwayError
+from spillway.client.held_leases import HeldLeases
+from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
+
+
+class Handout:
+    """Stands between the leases that a consumer holds and the handlers that take them. A handler
+    is known by a number, such as the id of its iterator."""
+
+    def __init__(
+        self,
+        held: HeldLeases[LeasedRun, LeaseStream],
+        prefetch: Prefetch,
+        replan: Callable[[], None],
+        make_accountable: Callable[[LeasedRun], Settlement],
+        received: Callable[[LeasedRun], None],
+    ) -> None:
+        """`replan` is called when the credit may have to change, and `received` with each run that
+        a handler takes."""
+        self.prefetch = prefetch
+        self.tails = Tails()
+        self.ended: SpillwayError | None = None  # what handlers get from now on
+        self._held = held
+        self._replan = replan
+        self._make_accountable = make_accountable
+        self._received = received
+        self._loop = asyncio.get_running_loop()
+        self._waiters: deque[asyncio.Future[None]] = deque()
+        self._suspect: LeasedRun | None = None
+        self._announcement: Settlement | None = None  # makes the consumer accountable for it
+        self._timer: asyncio.TimerHandle | None = None
+        self._step_due = math.inf
+        self._may_withdraw = False
+
+    # Handlers
+
+    async def take_message(
+        self, handler: int, timeout: float | None, owner: object | None = None
+    ) -> LeasedMessage | None:
+        """Returns a handler's next message, or None after the timeout. `owner` is its iterator.
+        Raises `ended`."""
+        self.prefetch.takes_runs = False
+        if self._returned(handler):
+            await asyncio.sleep(0)
+        while True:
+            message = None if self.ended is not None else self.tails.next(owner)
+            if message is None:
+                run = self._start() or await self._wait(timeout)
+                if run is None:
+                    return None
+                message = self.tails.begin(run, owner)
+            if self._begin(handler, message.run):
+                return message
+            self.tails.give_back(message)
+
+    async def take_run(self, handler: int, timeout: float | None) -> LeasedRun | None:
+        """Works as `take_message`, for a whole run."""
+        self.prefetch.takes_runs = True
+        if self._returned(handler):
+            await asyncio.sleep(0)
+        while (run := self._start() or await self._wait(timeout)) is not None:
+            if self._begin(handler, run):
+                self.prefetch.took_run(run.count, run.awaited)
+                break
+            run.give_back()
+        return run
+
+    def _returned(self, handler: int) -> bool:
+        """Notes that a handler asks for a job. Returns whether it must let the event loop run
+        first: handlers that never wait would keep their settlements from leaving."""
+        prefetch, now = self.prefetch, self._loop.time()
+        prefetch.pace.returned(handler, now)
+        if prefetch.yields:
+            prefetch.yields = False
+            self._replan()
+        if now < self._step_due + STEP_SECONDS:
+            return False
+        self._step()
+        return True
+
+    def _begin(self, handler: int, run: LeasedRun) -> bool:
+        now = self._loop.time()
+        self.prefetch.polled = False
+        self.prefetch.pace.began(handler, now)
+        if self._timer is None:
+            self._step_soon()
+        return self._held.begin(run, now)
+
+    def _start(self) -> LeasedRun | None:
+        if self.ended is not None:
+            raise self.ended
+        if self._suspect is not None and not (
+            self._announcement is not None and self._announcement.done
+        ):
+            return None
+        run = self._held.start()
+        if run is not None:
+            run.taken_at = self._loop.time()
+            self._received(run)
+        return run
+
+    async def _wait(self, timeout: float | None) -> LeasedRun | None:
+        self.prefetch.waiting += 1
+        self._replan()
+        self._step_soon()
+        self.follow_suspect()
+        try:
+            if timeout is None:
+                return await self._next_run()
+            async with asyncio.timeout(timeout):
+                return await self._next_run()
+        except TimeoutError:
+            self.prefetch.polled = True
+            return None
+        except asyncio.CancelledError:
+            self.prefetch.polled = True  # A caller may just as well limit its wait in this way.
+            raise
+        finally:
+            self.prefetch.waiting -= 1
+
+    async def _next_run(self) -> LeasedRun:
+        while (run := self._start()) is None:
+            waiter: asyncio.Future[None] = self._loop.create_future()
+            self._waiters.append(waiter)
+            try:
+                await waiter
+            except asyncio.CancelledError:
+                if waiter in self._waiters:
+                    self._waiters.remove(waiter)
+                elif not waiter.cancelled():
+                    self._wake(1)  # another waiter can take the run
+                raise
+        return run
+
+    def _wake(self, count: int) -> None:
+        waiters = self._waiters
+        while waiters and count > 0:
+            waiter = waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                count -= 1
+
+    # Leases
+
+    def offer(self, runs: list[LeasedRun]) -> None:
+        """Takes runs that handlers may have."""
+        self.prefetch.delivered()
+        self._held.unstarted.extend(runs)
+        if self._suspect is None:
+            self._suspect = next((run for run in runs if run.suspect), None)
+        if self.ended is not None or self._suspect is not None:
+            self._give_back_all()
+            self.follow_suspect()
+        elif self._waiters:
+            self._wake(len(runs))
+        self._step_soon()
+
+    def give_way(self, stream: LeaseStream, leases: int) -> None:
+        """Gives back some leases of a node that has idle consumers. Takes no others until a handler
+        is free, or the node might send the same ones again."""
+        for run in self._held.spare(stream, leases):
+            run.give_back()
+        if not self.prefetch.waiting:
+            self.prefetch.yields, self.prefetch.polled = True, False
+            self._replan()
+
+    def follow_suspect(self) -> None:
+        """Takes the next step with the suspect, if there is one. Call it when a settlement or an
+        extension has its result."""
+        suspect = self._suspect
+        if suspect is None:
+            return
+        if suspect not in self._held.live:
+            self._suspect = self._announcement = None
+            self._replan()
+        elif self._announcement is not None:
+            self._wake(1)
+        elif len(self._held.live) == 1 and self.prefetch.waiting and not suspect.ended:
+            self._announcement = self._make_accountable(suspect)
+
+    def end(self, error: SpillwayError) -> None:
+        """Gives back what no handler has begun, and makes handlers raise an error from now on."""
+        if self.ended is None or isinstance(self.ended, Closed):
+            self.ended = error
+        self._give_back_all()
+        self._wake(len(self._waiters))
+        self._replan()
+        if self._timer is not None:
+            self._timer.cancel()
+        self._step_due = math.inf
+
+    def _give_back_all(self) -> None:
+        unstarted = self._held.unstarted
+        kept = [run for run in unstarted if run is self._suspect and self.ended is None]
+        for run in reversed(unstarted):
+            if run not in kept:
+                run.give_back()
+        unstarted.clear()
+        unstarted.extend(kept)
+        self.tails.cut(math.inf)
+
+    # Credit
+
+    def credit(self, out: int, promised: int, nodes: int) -> int:
+        """Returns the consumer's whole credit. It has `out` messages, and would have `promised` if
+        the nodes used all their credit."""
+        prefetch = self.prefetch
+        if self.ended is not None or self._suspect is not None:
+            return 0
+        if prefetch.yields:
+            return out
+        if prefetch.fixed is not None:
+            return prefetch.fixed
+        begun = out - self._held.unstarted_messages()
+        wanted = prefetch.wanted(self.tails.messages, nodes)
+        total = min(begun + wanted, max(MESSAGES_MAX, 2 * self.tails.loops))
+        # Withdrawn credit may cross a delivery, which then has to go back. So the credit usually
+        # shrinks only by not being renewed.
+        withdraws, self._may_withdraw = self._may_withdraw, False
+        return total if withdraws and promised - begun > 2 * wanted else max(total, promised)
+
+    def _step_soon(self) -> None:
+        if self._timer is None and self.ended is None:
+            self._step_due = self._loop.time() + STEP_SECONDS
+            self._timer = self._loop.call_at(self._step_due, self._step)
+
+    def _step(self) -> None:
+        """Gives back what handlers will not begin soon, because they have slowed down."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer, self._step_due = None, math.inf
+        prefetch, now = self.prefetch, self._loop.time()
+        if prefetch.fixed is not None:
+            return
+        prefetch.step(now)
+        if self._suspect is None:
+            for run in self._held.trim(prefetch.excess(self._held.unstarted_messages())):
+                run.give_back()
+        self.tails.cut(now - RUN_SECONDS)
+        self._may_withdraw = True
+        self._replan()
+        if not prefetch.is_steady or self.tails.messages:
+            self._step_soon()
