@@ -653,7 +653,7 @@ class LeasedMessage:
         return f"job {name} of {self.destination!r}, attempt {self.attempt}"
 
     def continue_trace(self) -> None:
-        """Makes its trace the current one of this task or thread, if it has any."""
+        """Makes its trace the current one of this task or thread. For the consumer."""
         tracing = self.run.tracing
         if tracing is not None and self._handling is None:
             self._handling = tracing.handling(self)
@@ -661,18 +661,18 @@ class LeasedMessage:
             self._handling.enter()
 
     def end_span(self, error: BaseException | None) -> None:
-        """Ends the span of its handling, if it has one."""
+        """Ends the span of its handling, if it has one. For runs."""
         if self._handling is not None:
             self._handling.end(error)
 
     def begin(self) -> None:
-        """Begins its `with` block."""
+        """Begins its `with` block. For the consumer."""
         self.in_block = True
         self.run.blocks += 1
         self.continue_trace()
 
     def end_block(self, error: BaseException | None) -> None:
-        """Ends its `with` block, in the task or thread that began it."""
+        """Ends its `with` block, in the task or thread that began it. For the consumer."""
         self.in_block = False
         self.run.blocks -= 1
         if self._handling is not None:
@@ -696,7 +696,7 @@ class LeasedMessage:
 
     def settle_by(self, error: BaseException | None, shutdown: bool = False) -> bool:
         """Settles it by how its handler ended. `shutdown` says that the exception is not the
-        message's fault. Returns whether the exception is dealt with."""
+        message's fault. Returns whether the exception is dealt with. For the consumer."""
         if error is None:
             if not self.settled:
                 self.ack()

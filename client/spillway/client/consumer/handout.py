@@ -45,6 +45,8 @@ class Handout:
         self._received = received
         self._loop = asyncio.get_running_loop()
         self._waiters: deque[asyncio.Future[None]] = deque()
+        self._last: LeasedMessage | None = None  # that was handed out, and to which handler
+        self._last_handler = 0
         self._suspect: LeasedRun | None = None
         self._announcement: Settlement | None = None  # makes the consumer accountable for it
         self._timer: asyncio.TimerHandle | None = None
@@ -58,7 +60,9 @@ class Handout:
     ) -> LeasedMessage | None:
         """Returns a handler's next message, or None after the timeout. `owner` is its iterator.
         Raises `ended`."""
-        self.prefetch.takes_runs = False
+        prefetch = self.prefetch
+        if self._last is not None and self._last_handler == handler and not self._last.settled:
+            prefetch.batches = True
         if self._returned(handler):
             await asyncio.sleep(0)
         while True:
@@ -69,17 +73,18 @@ class Handout:
                     return None
                 message = self.tails.begin(run, owner)
             if self._begin(handler, message.run):
+                prefetch.batches = bool(prefetch.batches)
+                self._last, self._last_handler = message, handler
                 return message
             self.tails.give_back(message)
 
     async def take_run(self, handler: int, timeout: float | None) -> LeasedRun | None:
         """Works as `take_message`, for a whole run."""
-        self.prefetch.takes_runs = True
+        self.prefetch.batches = True
         if self._returned(handler):
             await asyncio.sleep(0)
         while (run := self._start() or await self._wait(timeout)) is not None:
             if self._begin(handler, run):
-                self.prefetch.took_run(run.count, run.awaited)
                 break
             run.give_back()
         return run
@@ -115,6 +120,7 @@ class Handout:
         run = self._held.start()
         if run is not None:
             run.taken_at = self._loop.time()
+            self.prefetch.took_run(run.count, run.awaited)
             self._received(run)
         return run
 

@@ -8,6 +8,11 @@ slow jobs, or while all handlers are stuck, nothing is prefetched.
 
 A *handler* is whatever takes messages one after another: a loop, a task or a thread. It gets either
 single messages or whole runs, and both are called *jobs* here.
+
+Some handlers work in batches: they take whole runs, or take the next message before they have
+settled the last. A key's next run comes only after that, so they need runs at full length, and each
+job is taken to have as many messages as the last runs had. Nothing tells before the first job
+whether a handler is of that kind, so the first run may be long, too.
 """
 
 from __future__ import annotations
@@ -86,7 +91,7 @@ class Prefetch:
         self.polled = False
         # Whether a node wants leases for idle consumers, and no handler has come for a job since.
         self.yields = False
-        self.takes_runs = False
+        self.batches: bool | None = None  # None until the first job
         self._run_messages_max = run_messages_max or RUN_MESSAGES_MAX
         self._run_messages = min(self._run_messages_max, FIRST_RUN_MESSAGES)  # expected in a run
         self._idle_steps = 0  # in a row, at which a handler was waiting for the same job
@@ -113,14 +118,14 @@ class Prefetch:
 
     @property
     def _job_messages(self) -> int:
-        return self._run_messages if self.takes_runs else 1
+        return self._run_messages if self.batches else 1
 
     @property
     def run_messages_max(self) -> int:
         """The longest run to ask for; 0 leaves it as it is."""
         if self.fixed is not None:
             return 0
-        paced = RUN_MESSAGES_MAX if self.takes_runs else self.pace.in_a_row
+        paced = self.pace.in_a_row if self.batches is False else RUN_MESSAGES_MAX
         return min(paced, self._run_messages_max)
 
     def wanted(self, tails: int, nodes: int) -> int:
@@ -131,6 +136,8 @@ class Prefetch:
         # cluster, nodes say when they have work.
         if self._idle_steps == 2 and nodes < HINTS_FROM:
             jobs = max(jobs, nodes)
+        if jobs and self.batches is None:
+            return max(jobs, nodes * self._run_messages)
         return jobs * self._job_messages
 
     def excess(self, ready: int) -> int:

@@ -107,6 +107,7 @@ class Worker:
                     lease_total_max=self._time_limit + LEASE_MARGIN_SECONDS,
                 )
             )
+            consumer.handout.prefetch.batches = False
             log.info(
                 "working on %s with a concurrency of %d",
                 ", ".join(self._destinations),
