@@ -219,8 +219,7 @@ class NaiveShard:
                 queue = self.queues[lease.queue]
                 self._count(lease.queue, "expired")
                 queue.expiries += 1
-                notes = getattr(entry, "notes", None)
-                attempts = notes.expiry_attempts.get(expire.token, 1) if notes else 1
+                attempts = notes.expiry_attempts.get(expire.token, 1)
                 if not attempts or (queue.quarantine is not None and queue.expiries <= 2):
                     out.still_held.add(expire.token)
                     self._end(lease, EXPIRED, out)

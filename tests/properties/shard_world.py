@@ -202,6 +202,9 @@ class World:
             entry = HeadsEntry(version, *msgspec.structs.astuple(entry)[1:], self.heads)
             if self.redrives and b % 2:
                 entry.notes = Notes([], [], [], marked=list(range(c % 2, len(self.redrives))))
+            elif self.expires and b % 2:
+                attempts = {self.expires[0].token: 3 * (c % 2)}
+                entry.notes = Notes([], [], [], expiry_attempts=attempts)
         elif self.heads:
             entry = HeadsEntry(VERSION_OF_HEADS, *msgspec.structs.astuple(entry)[1:], self.heads)
         self._clear()

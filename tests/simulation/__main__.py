@@ -26,6 +26,7 @@ from tests.simulation.archive.world import has_archive
 from tests.simulation.cluster.gray import has_gray_failure
 from tests.simulation.cluster.lease_limits import has_lease_limits
 from tests.simulation.cluster.notices import has_notices
+from tests.simulation.cluster.workers import has_workers
 from tests.simulation.dispatcher.world import (
     DispatcherWorld,
     has_dispatcher,
@@ -47,6 +48,7 @@ ONLY = {
     "plans": has_plans,
     "limits": has_lease_limits,
     "gray": has_gray_failure,
+    "workers": has_workers,
 }
 
 

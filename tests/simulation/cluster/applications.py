@@ -391,7 +391,7 @@ class ConsumingApplication(_Application):
                     async with client.consumer(
                         self.patterns,
                         name=self.process.name,
-                        credit_messages=200 if calm or self.lasting else rnd.choice((1, 5, 40)),
+                        credit_messages=200 if calm or self.lasting else rnd.choice((1, None, 40)),
                         run_messages_max=0 if calm else rnd.choice((0, 0, 1, 3)),
                         lease_seconds=rnd.choice((None, 1.0, 2.0, 5.0)),
                         lease_total_max=3600.0 if calm else rnd.choice((3.0, 3600.0)),
@@ -416,7 +416,7 @@ class ConsumingApplication(_Application):
             consumer.state is ConsumerState.CONSUMING
             and not consumer._held.live
             and not credits.messages_out
-            and (not credits.bytes_out and len(consumer._waiters) <= 1)
+            and (not credits.bytes_out and consumer.handout.prefetch.waiting <= 1)
         )
         return "" if well else repr(consumer)
 

@@ -146,6 +146,9 @@ class SimLoop(asyncio.BaseEventLoop):
                         }
                     )
 
+    def _write_to_self(self) -> None:
+        """Nothing has to wake a loop that never sleeps."""
+
     def _timer_handle_cancelled(self, handle: Any) -> None:
         """Does nothing: the timer is dropped when its time comes."""
 

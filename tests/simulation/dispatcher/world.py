@@ -61,6 +61,7 @@ from tests.simulation.cluster.quarantines import QuarantineWorld, has_quarantine
 from tests.simulation.cluster.switches import Switcher
 from tests.simulation.cluster.tenants import TenantOperator
 from tests.simulation.cluster.violation import Violation
+from tests.simulation.cluster.workers import WorkersWorld, has_workers
 from tests.simulation.cluster.world import REST_SECONDS, Options, World, _ms
 from tests.simulation.deliveries import checkers as log_checkers
 from tests.simulation.dispatcher import aws, checkers, mappings, scenes, secrets, versions
@@ -110,6 +111,8 @@ def world_of(seed: int, show: Callable[[str], None] | None = None, nodes: int = 
         return PlanWorld(seed, show=show, nodes=nodes)
     if has_lease_limits(seed) and not nodes:
         return LimitsWorld(seed, show=show)
+    if has_workers(seed) and not nodes:
+        return WorkersWorld(seed, show=show)
     if has_gray_failure(seed) and not nodes:
         return GrayWorld(seed, show=show)
     if has_warehouse(seed) and not nodes:

@@ -145,7 +145,7 @@ def _check_copies(run: LeasedRun) -> None:
         with pytest.raises(Closed, match="where it was leased", check=golden):
             copied.ack()
         with pytest.raises(Closed, match="where it was leased", check=golden):
-            copied.conclude(None)  # as `async with` does at its end
+            copied.settle_by(None)  # as `async with` does at its end
     copied_run = pickle.loads(pickle.dumps(run))
     assert copied_run.payloads == run.payloads and copied_run.seconds_left() == pytest.approx(
         run.seconds_left(), abs=5

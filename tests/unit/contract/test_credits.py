@@ -336,3 +336,17 @@ def test_credit_goes_where_nodes_say_that_work_is(credit: int, reserve: int) -> 
     splitter.delivered(77, credit - 99 * reserve, 1, now)
     _at_rest(splitter, now)
     assert splitter.unused(77)[0] == 99 * reserve
+
+
+def test_an_urgent_node_gets_credit_out_of_turn_but_starves_no_other() -> None:
+    splitter: CreditSplitter[str] = CreditSplitter(1, 100)
+    for node in "abc":
+        splitter.add(node, 0.0)
+    served = ""
+    for _ in range(8):
+        splitter.urged("c")
+        (node,) = (change.node for change in splitter.plan(0.0) if change.messages > 0)
+        splitter.delivered(node, 1, 100, 0.0)
+        splitter.settled(1, 100)
+        served += node
+    assert served == "cccacccb"

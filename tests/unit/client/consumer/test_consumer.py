@@ -186,9 +186,9 @@ async def test_a_cancelled_handler_gives_its_message_back() -> None:
         async with client.consumer("d") as consumer:
             message = await consumer.next_message(5)
             assert message is not None
-            with pytest.raises(asyncio.CancelledError):
-                async with message:
-                    raise asyncio.CancelledError
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(0), message:
+                    await asyncio.Event().wait()
             await until(lambda: committed(cluster, q.OUTCOME_RELEASE))
 
 
@@ -398,7 +398,9 @@ async def test_extension_ends_at_lease_total_max(caplog: pytest.LogCaptureFixtur
             run = await consumer.next_run(5)
             assert run is not None
             await until(lambda: "lease_total_max" in caplog.text)
-            assert committed(cluster, q.OUTCOME_EXTEND) == 0
+            # The only extension is the shortest one, which makes the expiry count as an attempt.
+            await until(lambda: cluster.settlements)
+            assert committed(cluster, q.OUTCOME_EXTEND) == 1 and run.seconds_left() < 2.0
 
 
 @pytest.mark.slow
@@ -406,7 +408,9 @@ async def test_a_prefetched_run_is_given_back_instead_of_expiring() -> None:
     """An expired lease would use up an attempt of a message that no handler has seen."""
     async with serving() as (cluster, client):
         await send(client, 1)
-        async with client.consumer("d", lease_seconds=4.0, lease_total_max=0.1) as consumer:
+        async with client.consumer(
+            "d", credit_messages=256, lease_seconds=4.0, lease_total_max=0.1
+        ) as consumer:
             await until(lambda: committed(cluster, q.OUTCOME_RELEASE))
             message = await consumer.next_message(5)
             assert message is not None and message.attempt == 1
@@ -416,7 +420,7 @@ async def test_closing_gives_back_what_was_not_handled() -> None:
     """Undelivered, unhandled and partly handled runs are released; nothing stays leased."""
     async with serving(2) as (cluster, client):
         await send(client, 100, keys=10)
-        async with client.consumer("d") as consumer:
+        async with client.consumer("d", credit_messages=256) as consumer:
             message = await consumer.next_message(5)
             assert message is not None
             async with message:
@@ -466,7 +470,7 @@ async def test_iterating_ends_when_another_task_closes() -> None:
             return len([run async for run in consumer.runs()])
 
         tasks = [asyncio.create_task(iterate()) for _ in range(3)]
-        await until(lambda: len(consumer._waiters) == 3)
+        await until(lambda: len(consumer.handout._waiters) == 3)
         await consumer.close()
         assert await asyncio.gather(*tasks) == [0, 0, 0]
 
@@ -482,7 +486,7 @@ async def test_what_is_on_its_way_to_a_consumer_that_closes_is_given_back(
     async with serving() as (cluster, client):
         node = cluster.nodes["n1"]
         node.greets = greets
-        async with client.consumer("d") as consumer:
+        async with client.consumer("d", credit_messages=256) as consumer:
             await until(lambda: bool(node.streams))
             await until(lambda: not greets or consumer.state is ConsumerState.CONSUMING)
             node.flowing.clear()
@@ -508,7 +512,7 @@ async def test_a_consumer_that_closes_gives_back_what_an_old_leader_did_not_deli
         old, new = cluster.nodes.values()
         cluster.leaders = dict.fromkeys(cluster.leaders, old.name)
         await cluster.tell()
-        async with client.consumer("d") as consumer:
+        async with client.consumer("d", credit_messages=256) as consumer:
             await until(
                 lambda: (
                     consumer.state is ConsumerState.CONSUMING
@@ -601,7 +605,7 @@ async def test_a_delivery_that_a_move_overtakes_is_no_lease(moves: int) -> None:
     async with (
         serving(2) as (cluster, client),
         client.producer() as producer,
-        client.consumer("d") as consumer,
+        client.consumer("d", credit_messages=256) as consumer,
     ):
         await until(lambda: consumer.state is ConsumerState.CONSUMING)
         shard, slow = 1, cluster.nodes["n1"]
@@ -623,7 +627,10 @@ async def test_a_delivery_that_a_move_overtakes_is_no_lease(moves: int) -> None:
 
 async def test_a_lease_that_arrives_after_its_end_is_not_handed_out() -> None:
     """A node that stood still delivers what it had granted before: somebody else has it by then."""
-    async with serving() as (cluster, client), client.consumer("d") as consumer:
+    async with (
+        serving() as (cluster, client),
+        client.consumer("d", credit_messages=256) as consumer,
+    ):
         await until(lambda: consumer.state is ConsumerState.CONSUMING)
         cluster.lease_ms, cluster.clock_ahead = 50, -0.06  # as if it was granted that long ago
         cluster.nodes["n1"].flowing.clear()
@@ -896,13 +903,13 @@ async def test_waits_that_end_without_a_run_leave_nothing_behind() -> None:
     async with serving() as (_, client), client.consumer("d") as consumer:
         for _ in range(20):
             assert await consumer.next_run(timeout=0.001) is None
-        assert not consumer._waiters
+        assert not consumer.handout._waiters
         first, second = (asyncio.create_task(consumer.next_run()) for _ in range(2))
-        await until(lambda: len(consumer._waiters) == 2)
+        await until(lambda: len(consumer.handout._waiters) == 2)
         first.cancel()
         await send(client, 1)
         run = await second
-        assert run is not None and run.payloads == [b"0"] and not consumer._waiters
+        assert run is not None and run.payloads == [b"0"] and not consumer.handout._waiters
 
 
 @pytest.mark.parametrize("ahead", [-3600.0, 0.0, 3600.0])
@@ -952,7 +959,7 @@ async def test_loops_over_messages_do_not_share_a_queue() -> None:
     """Otherwise two tasks would handle the messages of one ordering key at the same time."""
     async with serving() as (_, client):
         await send(client, 6, keys=2)
-        async with client.consumer("d") as consumer:
+        async with client.consumer("d", credit_messages=256) as consumer:
             one, other = aiter(consumer), aiter(consumer)
             first = await anext(one)
             assert len(first.run) == 3

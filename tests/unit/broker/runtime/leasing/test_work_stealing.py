@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from spillway.broker.core.scheduler import Consumer
+from spillway.broker.runtime.leasing.work_stealing import rebalance
 from spillway.broker.runtime.requests.lease_buffers import LeaseBuffer
 from spillway.v1.queue_service_pb2 import OUTCOME_RELEASE, LeaseResponse
 
@@ -28,7 +29,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
 
 def look(world: World) -> None:
     """Looks for idle consumers, as the node does every second."""
-    world.node.upkeep._work_stealing.rebalance(world.node.scheduler.groups.values())
+    rebalance(world.node.scheduler.groups.values())
 
 
 async def wanted(consumer: Consumer) -> int:
@@ -38,14 +39,12 @@ async def wanted(consumer: Consumer) -> int:
 
 
 async def test_whoever_comes_later_gets_a_part(world: World) -> None:
-    """A consumer that comes later and has had nothing for a second gets a part: the first one is
-    asked to give leases back, and these go to the new one."""
+    """A consumer that comes later gets a part: the first one is asked to give leases back, and
+    these go to the new one."""
     first = world.consumer(100)
     runs = await world.take(first)
     assert len(runs) == 12
     second = world.consumer(100)
-    look(world)
-    assert not await wanted(first)
     look(world)
     assert await wanted(first) == 6 and not await wanted(second)
     for run in runs[6:]:
@@ -68,8 +67,8 @@ async def test_receive_calls_are_not_asked(world: World) -> None:
 
 
 async def test_nobody_is_asked_without_need(world: World) -> None:
-    """A consumer is not asked if it is alone, has only one lease, or if the others want another
-    destination or nothing."""
+    """A consumer is not asked if it is alone, or if the others want another destination or
+    nothing."""
     first = world.consumer(100)
     await world.take(first)
     world.consumer(100, 1 << 20, "other")

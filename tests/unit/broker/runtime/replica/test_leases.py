@@ -52,7 +52,9 @@ def test_a_lease_that_is_extended_just_as_it_expires_is_still_watched():
     tracker = tracker_of(log)
     assert tracker.expire_due(DEADLINE + 1_000, 9) == 1
     extension = Settle(token, 0, 0, EXTEND, DEADLINE + 1_500, "")
-    log.apply(settles=[extension], expires=expiries(tracker), now=DEADLINE + 1_000)
+    expires = expiries(tracker)
+    effects = log.apply(settles=[extension], expires=expires, now=DEADLINE + 1_000)
+    tracker.applied(HeadsEntry(3, NOW, expires=expires), effects)
     assert token in log.shard.leases
 
     assert tracker.expire_due(DEADLINE + 2_999, 9) == 0
@@ -97,7 +99,7 @@ def test_ended_leases_are_forgotten_once_there_are_too_many(monkeypatch, ended, 
         (token,) = leased(log)
         tracker.granted(log.shard.leases[token], None)
         log.settle(token, 1, 1)
-    tracker.applied(None, None)
+    tracker.applied(HeadsEntry(3, NOW), None)
     assert tracker.watched == watched
 
 
