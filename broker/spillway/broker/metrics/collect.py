@@ -29,6 +29,7 @@ from spillway.broker.core.scheduler import Scheduler
 from spillway.broker.metrics.backlog_scan import BacklogScanner
 from spillway.broker.metrics.fairness import Fairness
 from spillway.broker.runtime.cpu.rounds import Rounds
+from spillway.broker.runtime.leasing.subscribers import Subscribers
 from spillway.broker.runtime.peers.leaders import Leaders
 from spillway.broker.runtime.peers.members import Members
 from spillway.broker.runtime.process.context import Context
@@ -274,6 +275,12 @@ class Collector:
             if is_tenant(subject):
                 tenants.setdefault(destination_of(subject), []).append(tenant_of(subject))
 
+        subscribers = Subscribers(scheduler)
+        # A worker may wait at a destination that has never had a message. Patterns add no series,
+        # or idle destinations would take the room of busy ones.
+        for name in subscribers.named():
+            levels.setdefault(name, _Levels())
+
         lookups_left = STOPPED_TENANTS_MAX
         now = self._context.now_ms()
         sums: dict[str, list[_Gauge]] = {}
@@ -294,7 +301,6 @@ class Collector:
             label = name.decode() if has_own_series else registry.OTHER
 
             flow = scheduler.destinations.get(name)
-            consumers = 0 if flow is None else scheduler.consumers(flow)
             parked = name in stopped
             waiting = level.messages - level.leased
             queues = level.queues - level.leases
@@ -329,7 +335,7 @@ class Collector:
                 (registry.OLDEST, "ready", (now - oldest_ready) / 1000 if oldest_ready else 0.0),
                 (registry.PARKED, "", int(parked)),
                 (registry.PARKED_TENANTS, "", len(tenants.get(name, ()))),
-                (registry.CONSUMERS, "", consumers),
+                (registry.CONSUMERS, "", subscribers.of(name)),
                 (registry.LEASES_LIMIT, "", scheduler.leases_limit(name)),
                 (
                     registry.STUCK,

@@ -176,7 +176,10 @@ LEASES_LIMIT = _gauge(
     "destination",
 )
 CONSUMERS = _gauge(
-    "spillway_consumers", "{consumer}", "Consumers subscribed on this node.", "destination"
+    "spillway_consumers",
+    "{consumer}",
+    "Connected consumers, busy or waiting. Each is counted in every process, so take the maximum.",
+    "destination",
 )
 PARKED = _gauge(
     "spillway_parked",

@@ -168,6 +168,44 @@ async def test_what_is_parked_is_told_from_what_waits(world: Metered) -> None:
     )
 
 
+async def test_consumers_are_counted_while_they_wait(world: Metered) -> None:
+    """A consumer counts without work and without credit, by name or by pattern, and even at a
+    destination that has never had a message."""
+    await world.put("d", b"done")
+    first = world.consumer(1)
+    world.settle(*await world.take(first))
+    world.consumer(0, 0, "*")
+    world.consumer(0, 0, "e", "unknown", "x*")
+    found = await world.scrape()
+    counts = {key[1]: value for key, value in found.items() if key[0] == "spillway_consumers"}
+    assert counts == {"d": 2, "e": 2}
+
+    world.node.scheduler.unsubscribe(first)
+    assert await world.told("spillway_consumers", "d") == 1
+
+
+async def test_only_queues_that_are_not_due_count_as_delayed(world: Metered) -> None:
+    """Autoscalers add up the other states. That sum is 0 during a backoff, and rises at its end
+    although no consumer has credit. It stays up while a job runs, and behind a circuit breaker."""
+
+    async def due() -> Value:
+        found = await world.scrape()
+        return sum(found["spillway_queues", "d", state] for state in ("ready", "leased", "parked"))
+
+    await world.put("d", b"job")
+    [run] = await world.take(world.consumer(1))
+    assert await due() == 1
+    world.settle(run, OUTCOME_RETRY, position=0, delay=Duration(seconds=60))
+    assert await due() == 0
+    world.tick(60_000)
+    assert await due() == 1
+    [run] = await world.take(world.consumer(1))
+    world.settle(run, OUTCOME_DOWN, delay=Duration(seconds=1))
+    assert await due() == 1
+    world.tick(60_000)
+    assert await due() == 1
+
+
 async def test_a_change_of_leader_is_no_burst(world: Metered) -> None:
     """When a node leads a shard again, its counters continue where they were. What other leaders
     did meanwhile is counted by them, so nothing appears twice, and there is no jump."""

@@ -4,7 +4,6 @@ shards, and the node that was asked adds up.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable
 from operator import attrgetter
 from typing import Any
@@ -16,7 +15,7 @@ from spillway.broker.core.queue_names import (
     encode_destination,
 )
 from spillway.broker.core.scheduler import Scheduler
-from spillway.broker.core.scheduler.flows import ConsumerGroup
+from spillway.broker.runtime.leasing.subscribers import Subscribers
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.replica.breakers import Breakers
 from spillway.broker.runtime.replica.leader import Leader
@@ -181,7 +180,7 @@ class DestinationStatsHandler:
         stats.queues_ready = unleased - stats.queues_waiting
         # With 0 here, `spillway check` and the console report that nobody takes the destination's
         # messages.
-        stats.consumers = facts.consumers(destination)
+        stats.consumers = facts.subscribers.of(destination)
         stats.leases_limit = self._scheduler.leases_limit(destination)
         self._add_stops(facts.breakers[destination], destination, stats)
         return stats
@@ -216,24 +215,7 @@ class NodeFacts:
         self.ages = ages
         self.breakers = breakers
         """Destination -> subjects in it that failures or operators have stopped."""
-        self._listeners = scheduler.listeners
-        # The number of consumers that ask for each destination by its exact name. Groups that use
-        # wildcards are in `_patterns`.
-        self._named: Counter[DestinationName] = Counter()
-        self._patterns: list[ConsumerGroup] = []
-        for group in scheduler.groups.values():
-            if group.globs:
-                self._patterns.append(group)
-            elif not group.internal:
-                for name in group.names:
-                    self._named[name] += len(group.consumers)
-
-    def consumers(self, destination: DestinationName) -> int:
-        """Returns how many consumers lease from a destination."""
-        matching = sum(
-            len(group.consumers) for group in self._patterns if group.matches(destination)
-        )
-        return self._named[destination] + matching + self._listeners(destination)
+        self.subscribers = Subscribers(scheduler)
 
 
 def add_stats(total: pb.DestinationStats, part: pb.DestinationStats) -> None:
