@@ -27,8 +27,8 @@ removedNodes: []
 clusterName: spillway
 # -- Processes per node, 1 to 64. `auto` runs one per whole core of the CPU limit (or of the request, if there is no limit), but at most one per 512Mi of the memory limit.
 processes: auto
-# -- Total number of shards. A good choice is 16 times the number of processes per node. Do not change it after installation.
-shards: 16
+# -- Total number of shards, which is fixed at installation. With `auto`, a new cluster gets 16 times the number of processes per node, and an existing cluster keeps its number.
+shards: auto
 # -- Number of nodes that store each shard (the replication factor). Do not change it after installation.
 shardReplicas: 3
 # -- Other node settings (docs/reference/settings.md), such as {payload_bytes_max: 1048576}.
@@ -244,6 +244,14 @@ tracing:
   otlpEndpoint: ""
   # -- Fraction of untraced messages and HTTP requests to trace, 0 to 1.
   sampleRatio: ""
+
+keda:
+  # -- Your worker Deployments for KEDA to scale (docs/operate/helm-programs.md), as `NAME: {destinations, concurrency, minReplicas, maxReplicas, namespace, spec}`. Requires metrics.enabled.
+  workers: {}
+  # -- URL of the Prometheus that scrapes the nodes.
+  prometheusUrl: ""
+  # -- Overrides for KEDA's Prometheus trigger, such as `authenticationRef` and `metadata.authModes`.
+  trigger: {}
 
 dispatcher:
   # -- Run `spillway dispatch` for HTTP delivery.

@@ -183,6 +183,12 @@ def test_a_restore_fills_the_volume_of_the_first_node_while_none_runs(tmp_path: 
         assert getattr(restored, name) == getattr(served, name)
 
 
+def test_a_restore_expects_the_shards_that_the_other_founders_would_assume() -> None:
+    objects = render({**RESTORE, "processes": 4})
+    pod = find(objects, "Job", "queue-spillway-restore")["spec"]["template"]["spec"]
+    assert f"--shards={4 * load([], {}).shards}" in pod["containers"][0]["args"]
+
+
 def test_a_restore_can_keep_portal_links() -> None:
     objects = render({**RESTORE, "restore": {**RESTORE["restore"], "keepLinks": True}})
     pod = find(objects, "Job", "queue-spillway-restore")["spec"]["template"]["spec"]

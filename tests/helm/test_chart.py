@@ -218,6 +218,7 @@ NEW_CASES: dict[str, Values] = {  # values that some released chart does not kno
         "dispatcher": {"enabled": True},
         "bridge": {"enabled": True, "tlsSecret": "bridge-tls"},
     },
+    "the most nodes": {"replicas": NODES_MAX},
     "protocol by hand": {"service": {"appProtocol": "grpc"}},
     "a runbook of one's own": {
         "metrics": {
@@ -501,8 +502,8 @@ def taken_settings() -> dict[str, Any]:
 def test_the_broker_takes_the_settings(
     case: str, taken_settings: dict[str, Any], tmp_path: Path
 ) -> None:
-    """The broker accepts the settings that the chart writes for every node that there may ever
-    be."""
+    """The broker accepts the settings that the chart writes, which are those of its nodes and no
+    others."""
     values = CASES[case]
     founders = values.get("founders", 3)
     names = {}
@@ -518,7 +519,8 @@ def test_the_broker_takes_the_settings(
             assert not config.join and not config.peers and config.advertise
         else:
             assert len(members_of(config)) == founders and config.node_id in members_of(config)
-    assert sorted(names) == list(range(NODES_MAX)) and len(set(names.values())) == NODES_MAX
+    replicas = values.get("replicas", 3)
+    assert sorted(names) == list(range(replicas)) and len(set(names.values())) == replicas
 
 
 def test_settings_that_the_values_name(tmp_path: Path) -> None:
@@ -542,11 +544,44 @@ def test_settings_that_the_values_name(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.parametrize("founders", [0, 1, 3])
+def test_a_changed_setting_restarts_the_nodes(founders: int) -> None:
+    before, after = (
+        find(render({"founders": founders, "config": config}), "StatefulSet")["spec"]["template"]
+        for config in ({}, {"auto_create": False})
+    )
+    assert before != after
+
+
+@pytest.mark.parametrize(
+    ("expression", "main", "bridge"),
+    [
+        ("image.tag=0", "0", "0"),
+        ("image.tag=20260301,bridge.image.tag=20260302", "20260301", "20260302"),
+        ("image.tag=1.10", "1.10", "1.10"),
+    ],
+)
+def test_tags_may_be_numbers(expression: str, main: str, bridge: str) -> None:
+    """`--set` makes a number of a tag that has only digits, and the images get it as typed."""
+    values = helm_python.parse_set_string(
+        f"dispatcher.enabled=true,bridge.enabled=true,image.repository=own,{expression}"
+    )
+    images = {pod["containers"][0]["image"] for pod in pods(render(values))}
+    assert images == {f"own:{main}", f"own-bridge:{bridge}"}
+
+
+def test_a_fraction_may_be_text(tmp_path: Path) -> None:
+    """`--set` makes text of a fraction, and nodes get its value."""
+    _, path = next(files(helm_python.parse_set_string("tracing.sampleRatio=0.1"), tmp_path))
+    assert load(["--config", str(path)], {}).trace_sample_ratio == 0.1
+
+
 def test_one_more_node_changes_nothing_for_the_others() -> None:
     """Adding a node, or installing another version of the chart, changes nothing in the other pods,
     so they are not restarted."""
     one, more = (find(render({"replicas": n}), "StatefulSet")["spec"] for n in (3, 5))
     assert {**one, "replicas": 5} == more
+    assert dict(texts({"replicas": 3})).items() < dict(texts({"replicas": 5})).items()
     text = json.dumps(
         {k: v for k, v in one.items() if k in ("selector", "volumeClaimTemplates", "serviceName")}
     )
@@ -563,7 +598,7 @@ def test_peers_certificate_names_every_node(tmp_path: Path, replicas: int, named
     those that do not run yet."""
     objects = render({**ALL_TLS, "replicas": replicas})
     names = find(objects, "Certificate", "queue-spillway-peers-tls")["spec"]["dnsNames"]
-    for ordinal, path in files(ALL_TLS, tmp_path):
+    for ordinal, path in files({**ALL_TLS, "replicas": NODES_MAX}, tmp_path):
         settings = tomllib.loads(path.read_text())
         host = (
             settings.get("advertise") or settings["peers"][ordinal].partition("=")[2]
@@ -848,6 +883,8 @@ def test_users_may_be_left_to_the_platform() -> None:
         ({"image": {"digest": "sha256:1"}}, "digest"),
         ({"auth": {"mode": "password"}}, "mode"),
         ({"tracing": {"sampleRatio": 2}}, "sampleRatio"),
+        ({"tracing": {"sampleRatio": "1.5"}}, "sampleRatio"),
+        ({"image": {"tag": 1.1}}, "tag"),
         ({"config": {"Payload": 1}}, "Payload"),
         ({"config": {"peers": [{}]}}, "peers"),
         ({"log": {"level": "trace"}}, "level"),
@@ -1002,7 +1039,8 @@ def test_the_charts_version_of_spillway() -> None:
         ({"resources": {"requests": {"cpu": "2500m"}}}, 2),
         ({"resources": {"requests": {"cpu": 2}, "limits": {"cpu": "8", "memory": "8G"}}}, 8),
         ({"resources": {"limits": {"cpu": 8, "memory": "1.5Gi"}}}, 3),
-        ({"resources": {"limits": {"cpu": 32, "memory": None}}}, 16),
+        ({"resources": {"limits": {"cpu": 32, "memory": None}}}, 32),
+        ({"resources": {"limits": {"cpu": 32, "memory": None}}, "shards": 16}, 16),
         ({"resources": {"requests": {"cpu": "1500m"}}}, 1),
         ({"resources": {"limits": None, "requests": {"cpu": "6"}}}, 6),
         ({"resources": {"requests": None, "limits": {"cpu": "3000m"}}}, 3),

@@ -5,9 +5,13 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Iterator
+from pathlib import Path
 
 import helm_python
 import pytest
+from spillway.broker import datadir
+from spillway.broker.config import complete, given, parser
+from spillway.broker.shard_count import with_shards
 
 from tests.helm.chart import PATH, Object, Values, find, render
 from tests.helm.test_chart import BROAD_CASES, CASES, NEW_CASES, OTHER_CASES
@@ -64,7 +68,34 @@ def test_values_of_the_last_release_may_be_reused(reusing: helm_python.Chart, ca
     defaults."""
     # An installation keeps its image, whereas `make rename` changes the default.
     values = {**CASES[case], "image": {"repository": "own", **CASES[case].get("image", {})}}
-    assert without_chance(render(values, of=reusing)) == without_chance(render(values))
+    # It also keeps the last release's default number of shards.
+    expected = render({"shards": 16, **values})
+    assert without_chance(render(values, of=reusing)) == without_chance(expected)
+
+
+async def shards_of(objects: list[Object], folder: Path) -> int:
+    """Returns the number of shards with which the first node claims a data directory."""
+    file = folder / "node.toml"
+    file.write_text(find(objects, "ConfigMap", "queue-spillway")["data"]["queue-spillway-0.toml"])
+    flags = parser().parse_args(["--config", str(file), "--data-dir", str(folder / "node")])
+    named, sources = given(vars(flags), {})
+    config = await with_shards(complete(named, sources), "shards" in named)
+    datadir.claim(config)
+    return config.shards
+
+
+async def test_new_clusters_get_shards_for_their_cores_and_old_ones_keep_theirs(
+    released: helm_python.Chart, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """This holds where the chart cannot look at the cluster, as with Argo CD, and also when the
+    nodes get more cores later."""
+    # A single founder has no other nodes to ask.
+    values = {"replicas": 1, "founders": 1, "processes": 4}
+    old, new = tmp_path_factory.mktemp("old"), tmp_path_factory.mktemp("new")
+    assert await shards_of(render(values, of=released), old) == 16
+    assert await shards_of(render(values), old) == 16
+    assert await shards_of(render(values), new) == 64
+    assert await shards_of(render({**values, "processes": 8}), new) == 64
 
 
 @pytest.mark.parametrize("case", sorted(CASES.keys() - NEW_CASES.keys()))

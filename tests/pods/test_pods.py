@@ -115,8 +115,9 @@ def all_alive(cluster: Kubelet) -> bool:
 @with_own_cluster
 def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Image) -> None:
     """A cluster can start as one pod, to try it out, and grow when further pods join. Each uses the
-    two cores that it has."""
-    values: Values = {**VALUES, "replicas": 1, "founders": 1, "resources": {"requests": {"cpu": 2}}}
+    two cores that it has, and learns the number of shards from the first."""
+    values: Values = {"replicas": 1, "founders": 1, "resources": {"requests": {"cpu": 2}}}
+    values = {**VALUES, **values, "shards": "auto"}
     with kubelet(tmp_path_factory.mktemp("alone"), image) as running:
         running.apply(render(values, namespace=NAMESPACE), NAMESPACE)
         first = running.start("queue-spillway-0")
@@ -129,6 +130,7 @@ def test_a_node_alone_grows(tmp_path_factory: pytest.TempPathFactory, image: Ima
             "every shard has three replicas",
         )
         assert [len(node["processes"]) for node in status(first)["nodes"]] == [2, 2, 2]
+        assert len(status(first)["groups"]) == 1 + 2 * 16  # with the meta group
         hook, code = running.stop("queue-spillway-0")
         assert (hook.returncode, code) == (0, 0)
 

@@ -32,7 +32,7 @@ release without these values brings no defaults, so they are repeated here.
 {{- if $own.digest -}}
 {{ $repository }}@{{ $own.digest }}
 {{- else -}}
-{{ $repository }}:{{ $own.tag | default .Values.image.tag | default .Chart.AppVersion }}
+{{ $repository }}:{{ include "spillway.tag" $own.tag | default (include "spillway.tag" .Values.image.tag) | default .Chart.AppVersion }}
 {{- end }}
 {{- end }}
 

@@ -45,9 +45,14 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if .digest -}}
 {{ .repository }}@{{ .digest }}
 {{- else -}}
-{{ .repository }}:{{ .tag | default $.Chart.AppVersion }}
+{{ .repository }}:{{ include "spillway.tag" .tag | default $.Chart.AppVersion }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{/* An image's tag as text. Helm reads one that has only digits as a number, and would print 20260301 as 2.0260301e+07. */}}
+{{- define "spillway.tag" -}}
+{{- if kindIs "string" . }}{{ . }}{{ else if not (kindIs "invalid" .) }}{{ int64 . }}{{ end }}
 {{- end }}
 
 {{- define "spillway.serviceAccount" -}}
@@ -111,9 +116,9 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
   "peer_listen" (printf "%s:%d" $v.listenHost (int $v.ports.peer))
   "probe_listen" (printf "%s:%d" $v.listenHost (int $v.ports.probe))
   "data_dir" "/var/lib/spillway/node"
-  "shards" $v.shards
   "replicas" $v.shardReplicas
   "log_level" $v.log.level }}
+{{- with include "spillway.namedShards" . }}{{ $_ := set $out "shards" (int .) }}{{ end }}
 {{- if ne (include "spillway.processes" .) "1" }}{{ $_ := set $out "processes" (include "spillway.processes" . | int) }}{{ end }}
 {{- with $v.log.format }}{{ $_ := set $out "log_format" . }}{{ end }}
 {{- if $v.metrics.enabled }}{{ $_ := set $out "metrics_listen" (printf "%s:%d" $v.listenHost (int $v.ports.metrics)) }}{{ end }}
@@ -142,7 +147,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- with ($v.sealing).publicKey }}{{ $_ := set $out "seal_public_key" . }}{{ end }}
 {{- if $v.allowInsecure }}{{ $_ := set $out "allow_insecure" true }}{{ end }}
 {{- range $name, $value := $v.config }}
-{{- if or (hasKey $out $name) (has $name (list "node_id" "peers" "join" "advertise" "processes")) }}
+{{- if or (hasKey $out $name) (has $name (list "node_id" "peers" "join" "advertise" "processes" "shards")) }}
 {{- fail (printf "config.%s: the chart manages this setting. Remove it from config, and use the corresponding chart value" $name) }}
 {{- end }}
 {{- $_ := set $out $name $value }}
@@ -243,14 +248,15 @@ capabilities:
   drop: [ALL]
 {{- end }}
 
-{{/* One settings file for each of the 128 nodes that there can be, so that adding a node changes nothing for the others. */}}
+{{/* A settings file for each of the first nodes. The argument is (list . COUNT). No file may depend on `replicas`, or adding a node would change the others. */}}
 {{- define "spillway.files" -}}
-{{- $settings := include "spillway.settings" . | fromJson }}
-{{- $name := include "spillway.fullname" . }}
-{{- $domain := include "spillway.domain" . }}
-{{- $peer := int .Values.ports.peer }}
-{{- $client := int .Values.ports.client }}
-{{- $founders := int .Values.founders }}
+{{- $root := index . 0 }}
+{{- $settings := include "spillway.settings" $root | fromJson }}
+{{- $name := include "spillway.fullname" $root }}
+{{- $domain := include "spillway.domain" $root }}
+{{- $peer := int $root.Values.ports.peer }}
+{{- $client := int $root.Values.ports.client }}
+{{- $founders := int $root.Values.founders }}
 {{- $peers := list }}
 {{- $seeds := list }}
 {{- range $ordinal := until (max 3 $founders | int) }}
@@ -262,7 +268,7 @@ capabilities:
 {{- $peers = append $peers (printf "%s-%d=%s:%d/%s:%d" $name $ordinal $host $peer $host $client) }}
 {{- end }}
 {{- end }}
-{{- range $ordinal := until 128 }}
+{{- range $ordinal := until (index . 1 | int) }}
 {{ $name }}-{{ $ordinal }}.toml: |
   node_id = "{{ $name }}-{{ $ordinal }}"
   {{- if and (lt $ordinal $founders) (gt $founders 1) }}

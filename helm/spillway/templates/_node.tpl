@@ -19,7 +19,8 @@ metadata:
     {{- with $v.podAnnotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
-    checksum/config: {{ include "spillway.files" . | sha256sum }}
+    {{- /* The founders and one node that joins have all settings. With more files, adding a node would restart the others. */}}
+    checksum/config: {{ include "spillway.files" (list . (add1 $v.founders)) | sha256sum }}
 spec:
   {{- toYaml (mergeOverwrite (include "spillway.nodeSpec" . | fromYaml) (deepCopy $v.podSpec)) | nindent 2 }}
 {{- end }}

@@ -5,6 +5,14 @@
 {{- mulf (toString . | trimSuffix $unit) (get $units $unit) | int64 }}
 {{- end }}
 
+{{/*
+The number of shards if the values name one, or else nothing. The chart must not fill in a default: it cannot always tell an upgrade from an
+installation, and a node refuses a number other than that of its data. Without the setting, nodes use their cluster's number.
+*/}}
+{{- define "spillway.namedShards" -}}
+{{- if ne (default "auto" .Values.shards | toString) "auto" }}{{ int .Values.shards }}{{ end }}
+{{- end }}
+
 {{/* How many processes a node has. The chart works that out, as a pod without a limit sees all cores of its machine. */}}
 {{- define "spillway.processes" -}}
 {{- $v := .Values }}
@@ -15,13 +23,13 @@
 {{- $count = include "spillway.whole" (coalesce $limits.cpu $requests.cpu 1) }}
 {{- with $limits.memory }}{{ $count = min $count (div (include "spillway.whole" .) 536870912) }}{{ end }}
 {{- end }}
-{{- max 1 (min $count $v.shards 64) }}
+{{- max 1 (min $count (include "spillway.namedShards" . | default 64) 64) }}
 {{- end }}
 
 {{/* Ports of a network policy for all processes, given the name of the first one's port. Each pod declares those that it has. */}}
 {{- define "spillway.processPorts" -}}
 - port: {{ .name }}
-{{- range untilStep 1 (min 64 .root.Values.shards | int) 1 }}
+{{- range untilStep 1 (min 64 (include "spillway.namedShards" .root | default 64) | int) 1 }}
 - port: {{ $.name }}-{{ . }}
 {{- end }}
 {{- end }}

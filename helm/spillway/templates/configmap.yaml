@@ -5,4 +5,4 @@ metadata:
   labels:
     {{- include "spillway.labels" . | nindent 4 }}
 data:
-  {{- include "spillway.files" . | nindent 2 }}
+  {{- include "spillway.files" (list . .Values.replicas) | nindent 2 }}

@@ -10,6 +10,8 @@ credentials, and would bring the old backup back whenever that volume is lost.
 {{- /* The volume stays where this pod runs, so the pod is placed like a node. */}}
 {{- $of := merge (pick $v "resources" "nodeSelector" "tolerations") (omit $b "resources" "nodeSelector" "tolerations" "podSpec") }}
 {{- $_ := set $of "podSpec" (merge (ternary dict (pick $v "affinity") (empty $v.affinity)) (default dict $b.podSpec)) }}
+{{- /* The other founders may start before the restored node, and then assume their default. So the Job must refuse a backup with another number. */}}
+{{- $_ := merge $settings (dict "shards" (mul 16 (include "spillway.processes" $))) }}
 {{- $args := list . (printf "--node-id=%s-0" $name) }}
 {{- range $setting := list "data_dir" "cluster" "shards" "replicas" }}
 {{- $args = append $args (printf "--%s=%v" (kebabcase $setting) (get $settings $setting)) }}
