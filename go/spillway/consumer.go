@@ -15,7 +15,7 @@ import (
 const (
 	prefetchMax   = 1 << 16 // nodes ignore more credit
 	prefetchBytes = 64 << 20
-	tick          = 100 * time.Millisecond
+	tick          = 50 * time.Millisecond
 	lastCall      = 2 * time.Second // for a stream to end, and for handlers whose context was cancelled
 )
 
@@ -29,8 +29,9 @@ type ConsumerConfig struct {
 	Name string
 	// Concurrency is how many queues are handled at once. The default is 16.
 	Concurrency int
-	// Prefetch limits the leased messages, which also take at most 64 MiB. The default is 16 for each unit of
-	// Concurrency. Raise it for fast handlers. Lower it for slow ones, because a new message waits behind these.
+	// Prefetch is a fixed limit on the leased messages, which also take at most 64 MiB. A new message waits behind them,
+	// even that of a quiet tenant. By default, the consumer holds only what its handlers will begin within about 100 ms,
+	// and at most 16 messages for each unit of Concurrency.
 	Prefetch int
 	// LeaseDuration is how long a queue waits if this process dies. Leases are extended as long as it lives. The default
 	// is the policy's.
@@ -57,10 +58,20 @@ type consumer struct {
 	ready *line[*run]
 	// Runs whose last settlement failed have requests of their own, so that a shard without a leader does not slow the others.
 	settling, troubled *line[*run]
-	credit             struct{ messages, bytes int64 } // that the stream is owed
-	credited           chan struct{}
 	empty              *sync.Cond
 	fatal              error
+
+	// The following decide the credit; see prefetch.go.
+	credit      struct{ messages, bytes int64 } // that the stream has left; negative if a delivery has overdrawn it
+	replanning  chan struct{}
+	pace        pace
+	processes   int  // of the cluster
+	idleTicks   int  // in a row, at which a handler was idle
+	mayWithdraw bool // once in each tick
+	yields      bool // a node wants leases for idle consumers, and no handler has become free since
+
+	suspect      *run // see suspect.go
+	suspectReady bool // a handler may take it
 }
 
 // Consume calls the handler for the messages of a destination, until the context ends. Messages of one queue come one
@@ -75,7 +86,7 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handler Han
 	} else if handler == nil {
 		return invalid("handler", "is nil")
 	}
-	k := &consumer{ConsumerConfig: config, client: c, handler: handler, held: map[*run]struct{}{}, credited: make(chan struct{}, 1)}
+	k := &consumer{ConsumerConfig: config, client: c, handler: handler, held: map[*run]struct{}{}, replanning: make(chan struct{}, 1)}
 	k.ready, k.settling, k.troubled, k.empty = newLine[*run](&k.mu), newLine[*run](&k.mu), newLine[*run](&k.mu), sync.NewCond(&k.mu)
 
 	// Three contexts end one after another: for taking messages, for handlers, and for talking to nodes.
@@ -95,7 +106,7 @@ func (c *Client) Consume(ctx context.Context, config ConsumerConfig, handler Han
 	background.Go(func() { k.settle(talking, k.troubled) })
 	background.Go(func() {
 		for sleep(talking, tick) {
-			k.keepLeases(time.Now())
+			k.tick(time.Now())
 		}
 	})
 	drained := make(chan struct{})
@@ -164,7 +175,6 @@ func (c *ConsumerConfig) complete() error {
 		}
 	}
 	c.Concurrency = cmp.Or(c.Concurrency, 16)
-	c.Prefetch = cmp.Or(c.Prefetch, min(16*c.Concurrency, prefetchMax))
 	c.HandlerTimeout, c.DrainTimeout = cmp.Or(c.HandlerTimeout, time.Hour), cmp.Or(c.DrainTimeout, 10*time.Second)
 	return nil
 }
@@ -188,8 +198,7 @@ func (c *consumer) work(ctx context.Context) {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			r.add(step{outcome: pb.Outcome_OUTCOME_RETRY, reason: "the handler called runtime.Goexit"}, m)
-			r.cancel(nil)
-			c.report(r)
+			c.leave(r)
 			go c.work(ctx)
 		}
 	}()
@@ -199,11 +208,14 @@ func (c *consumer) work(ctx context.Context) {
 			continue
 		}
 		runCtx, cancel := context.WithCancelCause(ctx)
-		r.taken, r.cancel = true, cancel
+		now := time.Now()
+		r.taken, r.takenAt, r.cancel = true, now, cancel
+		if c.paced() {
+			c.replan()
+		}
 		for !r.ended {
-			now := time.Now()
-			if c.taking.Err() != nil || r.stopped || r.capped && r.next > 0 || now.After(r.deadline) {
-				r.add(step{outcome: pb.Outcome_OUTCOME_RELEASE}, nil)
+			if c.taking.Err() != nil || r.stopped || (r.capped || r.cut) && r.next > 0 || now.After(r.deadline) {
+				r.add(unseen, nil)
 				break
 			}
 			r.since = now
@@ -212,27 +224,46 @@ func (c *consumer) work(ctx context.Context) {
 			s := c.handle(runCtx, m)
 			c.mu.Lock()
 			r.add(s, m)
-			m = nil
+			m, now = nil, time.Now()
+			c.pace.add(now.Sub(r.since))
 		}
-		cancel(nil)
-		c.report(r)
+		c.leave(r)
 	}
 	c.mu.Unlock()
+}
+
+// leave frees a handler of a run that has ended. The caller holds the mutex.
+func (c *consumer) leave(r *run) {
+	r.cancel(nil)
+	c.report(r)
+	if c.paced() || c.yields {
+		c.yields = false
+		c.replan()
+	}
 }
 
 // giveBack releases a run unless a handler has it. The caller holds the mutex.
 func (c *consumer) giveBack(r *run) {
 	if !r.taken {
 		r.taken = true
-		r.add(step{outcome: pb.Outcome_OUTCOME_RELEASE}, nil)
+		r.add(unseen, nil)
 		c.report(r)
 	}
 }
 
-// keepLeases extends leases, ends handlers that take too long, and reports the progress of slow runs.
-func (c *consumer) keepLeases(now time.Time) {
+func (c *consumer) tick(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+	c.keepLeases(now)
+	c.followSuspect()
+	if c.paced() {
+		c.keepPace(now)
+	}
+}
+
+// keepLeases extends leases, ends handlers that take too long, and reports the progress of slow runs. The caller holds
+// the mutex.
+func (c *consumer) keepLeases(now time.Time) {
 	for r := range c.held {
 		switch {
 		case r.ended || r.stopped:
@@ -240,6 +271,9 @@ func (c *consumer) keepLeases(now time.Time) {
 			r.halt(ErrLeaseLost)
 			c.giveBack(r)
 		case now.Sub(r.since) > c.HandlerTimeout:
+			if r.running() && c.isolates() {
+				c.makeAccountable(r) // the handler may ignore its context, and then only the expiry can count the attempt
+			}
 			r.halt(context.DeadlineExceeded)
 			c.giveBack(r)
 		case r.deadline.Sub(now) < r.length/2 && !r.capped:

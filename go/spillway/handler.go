@@ -33,7 +33,8 @@ type Message struct {
 // the queue waits for the policy's backoff. For other outcomes, return [Retry], [Throttled], [Down], [Reject], [ErrSkip]
 // or [ErrRelease], also wrapped. Operators see the error's text.
 //
-// The context ends when the lease is lost, or after the HandlerTimeout or the DrainTimeout; see [context.Cause].
+// The context ends when the lease is lost, as by a purge, or after the HandlerTimeout or the DrainTimeout; see
+// [context.Cause].
 type Handler func(ctx context.Context, message *Message) error
 
 var (

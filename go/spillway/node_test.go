@@ -161,7 +161,7 @@ func TestLeasesOutliveSlowHandlers(t *testing.T) {
 	s := newScene(t, "")
 	s.send("t/a/slow", "t/b/slow")
 	var first sync.Once
-	seen := s.consume(2, ConsumerConfig{Concurrency: 1, LeaseDuration: 8 * time.Second}, func(ctx context.Context, _ *Message) error {
+	seen := s.consume(2, ConsumerConfig{Concurrency: 1, Prefetch: 2, LeaseDuration: 8 * time.Second}, func(ctx context.Context, _ *Message) error {
 		first.Do(func() { sleep(ctx, 11*time.Second) })
 		return ctx.Err()
 	})
@@ -180,13 +180,32 @@ func TestAHandlerThatTakesTooLongIsInterrupted(t *testing.T) {
 	}), "hangs@1 hangs@2")
 }
 
+func TestAPurgeInterruptsTheHandler(t *testing.T) {
+	s := newScene(t, "lease_duration {seconds: 3600}")
+	s.send("t/k/purged")
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+	var cause error
+	must(t, s.Consume(ctx, ConsumerConfig{Destination: t.Name(), DrainTimeout: time.Hour}, func(ctx context.Context, _ *Message) error {
+		defer stop()
+		if _, cause = s.Admin().PurgeMessages(t.Context(), &pb.PurgeMessagesRequest{Destination: t.Name(), WholeDestination: true}); cause == nil {
+			<-ctx.Done()
+			cause = context.Cause(ctx)
+		}
+		return cause
+	}))
+	if cause != ErrLeaseLost {
+		t.Fatal(cause)
+	}
+}
+
 func TestDrainingFinishesHandlersAndGivesBackTheRest(t *testing.T) {
 	s := newScene(t, "lease_duration {seconds: 3600}")
 	s.send("t/a/1", "t/a/2", "t/b/1", "t/b/2", "t/c/1", "t/c/2")
 	ctx, stop := context.WithCancel(t.Context())
 	defer stop()
 	var handled int
-	must(t, s.Consume(ctx, ConsumerConfig{Destination: t.Name(), Concurrency: 1, DrainTimeout: time.Hour}, func(ctx context.Context, _ *Message) error {
+	must(t, s.Consume(ctx, ConsumerConfig{Destination: t.Name(), Concurrency: 1, Prefetch: 16, DrainTimeout: time.Hour}, func(ctx context.Context, _ *Message) error {
 		handled++
 		stop()
 		return ctx.Err()

@@ -23,11 +23,13 @@ type run struct {
 	length   time.Duration
 	deadline time.Time
 	since    time.Time // its arrival, or the start of the current message
+	takenAt  time.Time // by a handler
 	cancel   context.CancelCauseFunc
 
 	doubtful bool // it may have expired on its way, so it waits for an extension
 	taken    bool // by a handler, or to give it back
 	capped   bool // the policy allows no further extension, so one message at most may use the rest
+	cut      bool // the messages behind the present one go back
 	stopped  bool // no further message may begin
 	ended    bool // it has its last step
 	next     int  // the message to handle
@@ -36,6 +38,8 @@ type run struct {
 	sent    int    // of these, in a request
 	extend  bool
 	waiting bool // in a line for settlements, or in a request
+
+	accountable bool // see makeAccountable
 }
 
 // step is the outcome of one message, or of several in a row that are acknowledged or skipped.
@@ -46,6 +50,9 @@ type step struct {
 	sequence uint64
 	handled  []*Message
 }
+
+// unseen gives back messages that no handler has seen. Their queue keeps its turn, and they use up no rate limit.
+var unseen = step{outcome: pb.Outcome_OUTCOME_RELEASE, reason: "unseen"}
 
 func newRun(lease *pb.LeasedRun, now time.Time) *run {
 	r := &run{lease: lease, since: now, length: time.Duration(lease.LeaseMs) * time.Millisecond}
@@ -59,6 +66,9 @@ func newRun(lease *pb.LeasedRun, now time.Time) *run {
 	}
 	return r
 }
+
+// running says whether a handler has the run.
+func (r *run) running() bool { return r.cancel != nil && !r.ended }
 
 func (r *run) message() *Message {
 	l, one := r.lease, r.lease.Messages[r.next]

@@ -80,6 +80,7 @@ func (c *consumer) settle(ctx context.Context, from *line[*run]) {
 		for i, r := range runs {
 			c.goOn(r, again[i] != nil)
 		}
+		c.followSuspect()
 		c.mu.Unlock()
 
 		if trouble == nil {
@@ -131,8 +132,9 @@ func (c *consumer) extended(r *run, began time.Time, f fate) error {
 		r.halt(ErrLeaseLost)
 	}
 	if r.doubtful && !r.stopped {
-		r.doubtful = false
-		c.ready.push(r)
+		if r.doubtful = false; r != c.suspect {
+			c.ready.push(r)
+		}
 	} else if f.err != nil {
 		c.giveBack(r)
 	}
@@ -167,12 +169,7 @@ func (c *consumer) goOn(r *run, again bool) {
 		if delete(c.held, r); len(c.held) == 0 {
 			c.empty.Broadcast()
 		}
-		c.credit.messages += int64(len(r.lease.Messages))
-		c.credit.bytes += r.bytes
-		select {
-		case c.credited <- struct{}{}:
-		default:
-		}
+		c.replan()
 	}
 }
 

@@ -1,6 +1,7 @@
 package spillway
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -54,7 +55,7 @@ func (c *consumer) stream(talking context.Context, l *link, session string, numb
 	var helpers sync.WaitGroup
 	defer helpers.Wait() // so that this stream takes no credit that is meant for the next
 	defer cancel(nil)
-	helpers.Go(func() { watchLeaders(ctx, l, cancel) })
+	helpers.Go(func() { c.watchCluster(ctx, l, cancel) })
 	helpers.Go(func() {
 		select {
 		case <-ctx.Done():
@@ -90,9 +91,7 @@ func (c *consumer) stream(talking context.Context, l *link, session string, numb
 func (c *consumer) subscription(session string, number uint64) *pb.LeaseRequest {
 	s := &pb.Subscribe{
 		Destinations: []string{c.Destination}, Consumer: c.Name, Session: session, Stream: number,
-		Credit: &pb.Credit{Messages: int64(c.Prefetch), Bytes: prefetchBytes},
-		// Longer runs could leave handlers without work.
-		RunMessagesMax: uint32(min(max(c.Prefetch/(c.Concurrency+1), 1), 1024)),
+		RunMessagesMax: uint32(c.runMessagesMax()), Isolates: c.isolates(),
 	}
 	if c.LeaseDuration != 0 {
 		s.LeaseDuration = durationpb.New(c.LeaseDuration)
@@ -101,12 +100,9 @@ func (c *consumer) subscription(session string, number uint64) *pb.LeaseRequest 
 	defer c.mu.Unlock()
 	for r := range c.held {
 		s.Held = append(s.Held, &pb.HeldLease{Shard: r.lease.Shard, FencingToken: r.lease.FencingToken})
-		s.Credit.Messages -= int64(len(r.lease.Messages))
-		s.Credit.Bytes -= r.bytes
 	}
-	// More than the limits may have come. That debt is paid from the next credit.
-	c.credit.messages, c.credit.bytes = min(s.Credit.Messages, 0), min(s.Credit.Bytes, 0)
-	s.Credit.Messages, s.Credit.Bytes = max(s.Credit.Messages, 0), max(s.Credit.Bytes, 0)
+	c.credit.messages, c.credit.bytes = 0, 0
+	s.Credit = cmp.Or(c.nextCredit(), &pb.Credit{})
 	return &pb.LeaseRequest{Request: &pb.LeaseRequest_Subscribe{Subscribe: s}}
 }
 
@@ -119,14 +115,12 @@ func (c *consumer) giveCredit(ctx context.Context, stream pb.QueueService_LeaseC
 			// The node ends the stream after the leases that are on their way. Cancelling would leave those to expire.
 			stream.CloseSend()
 			return
-		case <-c.credited:
+		case <-c.replanning:
 		}
 		c.mu.Lock()
-		credit := &pb.Credit{Messages: max(c.credit.messages, 0), Bytes: max(c.credit.bytes, 0)}
-		c.credit.messages -= credit.Messages
-		c.credit.bytes -= credit.Bytes
+		credit := c.nextCredit()
 		c.mu.Unlock()
-		if c.taking.Err() == nil && stream.Send(&pb.LeaseRequest{Request: &pb.LeaseRequest_Credit{Credit: credit}}) != nil {
+		if credit != nil && c.taking.Err() == nil && stream.Send(&pb.LeaseRequest{Request: &pb.LeaseRequest_Credit{Credit: credit}}) != nil {
 			return // Recv tells why
 		}
 	}
@@ -141,27 +135,59 @@ func (c *consumer) deliver(response *pb.LeaseResponse) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, r := range runs {
+		c.credit.messages -= int64(len(r.lease.Messages))
+		c.credit.bytes -= r.bytes
 		switch c.held[r] = struct{}{}; {
-		case c.taking.Err() != nil:
+		case c.taking.Err() != nil || c.suspect != nil:
 			c.giveBack(r)
+		case r.lease.Suspect:
+			c.isolate(r)
 		case r.doubtful:
 			c.report(r)
 		default:
 			c.ready.push(r)
 		}
 	}
-	// Other consumers are idle, and would begin these sooner.
-	for wanted := response.Wanted; wanted > 0 && len(c.ready.items) > 0; wanted-- {
-		last := len(c.ready.items) - 1
-		c.giveBack(c.ready.items[last])
-		c.ready.items = slices.Delete(c.ready.items, last, last+1)
+	if len(runs) > 0 && c.idleTicks < lightTicks { // a delivery does not end a time of light load
+		c.idleTicks = 0
+	}
+	if response.Wanted > 0 {
+		c.giveWay(int(response.Wanted))
+	}
+	if len(response.Revoked) > 0 {
+		c.revoke(response.Revoked)
+	}
+	c.followSuspect()
+	c.replan()
+}
+
+// revoke ends the runs whose leases have ended at the node, as by a purge. The caller holds the mutex.
+func (c *consumer) revoke(leases []*pb.HeldLease) {
+	revoked := map[[2]uint64]bool{}
+	for _, one := range leases {
+		revoked[[2]uint64{uint64(one.Shard), one.FencingToken}] = true
+	}
+	for r := range c.held {
+		if revoked[[2]uint64{uint64(r.lease.Shard), r.lease.FencingToken}] {
+			r.halt(ErrLeaseLost)
+			c.giveBack(r)
+		}
 	}
 }
 
-// watchLeaders ends a stream whose node is cut off from leaders, because it would go on sending heartbeats and nothing else.
-func watchLeaders(ctx context.Context, l *link, cancel context.CancelCauseFunc) {
-	for sleep(ctx, heartbeat) {
+// watchCluster counts the cluster's processes. It also ends a stream whose node is cut off from leaders, because that
+// would go on sending heartbeats and nothing else.
+func (c *consumer) watchCluster(ctx context.Context, l *link, cancel context.CancelCauseFunc) {
+	look := func() (*pb.Topology, error) {
 		topology, err := l.topology(ctx)
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.processes = cmp.Or(len(topology.GetNodes()), c.processes)
+		return topology, err
+	}
+	look() // an election at this moment is no reason to leave
+	for sleep(ctx, heartbeat) {
+		topology, err := look()
 		if status.Code(err) == codes.DeadlineExceeded {
 			cancel(errSilent)
 		} else if slices.ContainsFunc(topology.GetShards(), func(s *pb.Shard) bool { return s.Leader == "" }) {

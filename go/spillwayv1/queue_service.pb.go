@@ -916,7 +916,12 @@ type Subscribe struct {
 	// briefly subscribes to that process on the consumer's behalf, without taking leases. This closes
 	// the session's dead streams there, and releases their lost leases. An unknown id is ignored.
 	// Since 0.7.0.
-	RelayTo       string `protobuf:"bytes,19,opt,name=relay_to,json=relayTo,proto3" json:"relay_to,omitempty"`
+	RelayTo string `protobuf:"bytes,19,opt,name=relay_to,json=relayTo,proto3" json:"relay_to,omitempty"`
+	// With a session: the consumer finds out which message crashes it, so that the others that it
+	// holds lose no attempt. Its expired leases then count no attempt, unless it has extended them
+	// with the reason "accountable". A message that was in two expired leases comes as a `suspect`.
+	// Since 0.9.0.
+	Isolates      bool `protobuf:"varint,20,opt,name=isolates,proto3" json:"isolates,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1084,6 +1089,13 @@ func (x *Subscribe) GetRelayTo() string {
 	return ""
 }
 
+func (x *Subscribe) GetIsolates() bool {
+	if x != nil {
+		return x.Isolates
+	}
+	return false
+}
+
 // Names one lease that a consumer holds.
 type HeldLease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1147,9 +1159,11 @@ type Credit struct {
 	// Bytes of messages (payload, headers, id). While any byte credit is left, at least one message
 	// is sent, so that a large message cannot get stuck. Without `local_only`, credit moves between
 	// nodes, and up to twice as many bytes may come meanwhile.
-	Bytes         int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// If set, replaces the subscription's `run_messages_max` from now on. Since 0.9.0.
+	RunMessagesMax uint32 `protobuf:"varint,3,opt,name=run_messages_max,json=runMessagesMax,proto3" json:"run_messages_max,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Credit) Reset() {
@@ -1196,6 +1210,13 @@ func (x *Credit) GetBytes() int64 {
 	return 0
 }
 
+func (x *Credit) GetRunMessagesMax() uint32 {
+	if x != nil {
+		return x.RunMessagesMax
+	}
+	return 0
+}
+
 // Delivers leased messages. An empty response is a heartbeat, which comes at least every 10 s.
 type LeaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1228,7 +1249,13 @@ type LeaseResponse struct {
 	Acked []*AckResponse `protobuf:"bytes,10,rep,name=acked,proto3" json:"acked,omitempty"`
 	// On demand: the node is busy, and grants no lease until its next round, which begins in this many
 	// milliseconds. Demands and settlements lose no time if they arrive just before that. Since 0.8.0.
-	RestMs        uint32 `protobuf:"varint,11,opt,name=rest_ms,json=restMs,proto3" json:"rest_ms,omitempty"`
+	RestMs uint32 `protobuf:"varint,11,opt,name=rest_ms,json=restMs,proto3" json:"rest_ms,omitempty"`
+	// Leases of this session that have ended without a settlement, as by a purge. Begin none of their
+	// messages. Since 0.9.0.
+	Revoked []*HeldLease `protobuf:"bytes,12,rep,name=revoked,proto3" json:"revoked,omitempty"`
+	// With `local_only`: a tenant without a backlog waits here, and the stream has no credit. Give
+	// this node the next credit, ahead of the others. Since 0.9.0.
+	Urgent        bool `protobuf:"varint,13,opt,name=urgent,proto3" json:"urgent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1340,6 +1367,20 @@ func (x *LeaseResponse) GetRestMs() uint32 {
 	return 0
 }
 
+func (x *LeaseResponse) GetRevoked() []*HeldLease {
+	if x != nil {
+		return x.Revoked
+	}
+	return nil
+}
+
+func (x *LeaseResponse) GetUrgent() bool {
+	if x != nil {
+		return x.Urgent
+	}
+	return false
+}
+
 // Names a destination that has something to lease.
 type ReadyDestination struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1440,8 +1481,8 @@ type LeasedRun struct {
 	// A later version has a higher number. Do not send the messages with the settings of an earlier
 	// version.
 	DestinationRevision uint64 `protobuf:"fixed64,13,opt,name=destination_revision,json=destinationRevision,proto3" json:"destination_revision,omitempty"`
-	// On demand: other messages are known to wait for the end of this lease, so its settlement should
-	// not be held back. Since 0.8.0.
+	// On demand, or with `isolates`: other messages are known to wait for the end of this lease, so
+	// its settlement should not be held back. Since 0.8.0.
 	Awaited bool `protobuf:"varint,14,opt,name=awaited,proto3" json:"awaited,omitempty"`
 	// On demand: the lease tests a circuit breaker that has tripped, so no further leases follow
 	// unless it succeeds. Since 0.8.0.
@@ -1452,7 +1493,12 @@ type LeasedRun struct {
 	// In a bundle: the destination's bundles usually go to the consumers that merge them, but this one
 	// does not. That is most often because its tenant fails, so its failure says nothing about the
 	// destination. Since 0.8.0.
-	SkipsPickup   bool `protobuf:"varint,17,opt,name=skips_pickup,json=skipsPickup,proto3" json:"skips_pickup,omitempty"`
+	SkipsPickup bool `protobuf:"varint,17,opt,name=skips_pickup,json=skipsPickup,proto3" json:"skips_pickup,omitempty"`
+	// With `isolates`: the run's only message may have crashed its consumers. Wait until you hold no
+	// other lease, extend this one with the reason "accountable", and handle the message alone once
+	// that is confirmed. If the lease expires then, its earlier expiries count as attempts, too.
+	// Since 0.9.0.
+	Suspect       bool `protobuf:"varint,18,opt,name=suspect,proto3" json:"suspect,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1602,6 +1648,13 @@ func (x *LeasedRun) GetMerges() bool {
 func (x *LeasedRun) GetSkipsPickup() bool {
 	if x != nil {
 		return x.SkipsPickup
+	}
+	return false
+}
+
+func (x *LeasedRun) GetSuspect() bool {
+	if x != nil {
+		return x.Suspect
 	}
 	return false
 }
@@ -1827,7 +1880,10 @@ type Settlement struct {
 	// the lease's new remaining time, which defaults to its duration.
 	Delay *durationpb.Duration `protobuf:"bytes,5,opt,name=delay,proto3" json:"delay,omitempty"`
 	// RETRY, THROTTLED, DOWN, REJECT, SKIP, HOLD: a human-readable reason. Up to 1024 bytes; the rest
-	// is cut off. Control characters become spaces.
+	// is cut off. Control characters become spaces. For RELEASE, "unseen" says that no handler has
+	// seen the message, which then keeps its turn and uses up no rate limit. For EXTEND,
+	// "accountable" says that an expiry is the fault of the first unsettled message; see
+	// `Subscribe.isolates`.
 	Reason string `protobuf:"bytes,6,opt,name=reason,proto3" json:"reason,omitempty"`
 	// For the delivery log: the HTTP status of the response, up to 999; 0 if there was none. Since
 	// 0.6.0.
@@ -2021,7 +2077,7 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\rone_per_queue\x18\x04 \x01(\bR\vonePerQueue\x12\x18\n" +
 	"\abatches\x18\x05 \x01(\rR\abatches\x12\x18\n" +
 	"\aaligned\x18\x06 \x01(\bR\aaligned\x12\x16\n" +
-	"\x06merges\x18\a \x01(\bR\x06merges\"\x98\x05\n" +
+	"\x06merges\x18\a \x01(\bR\x06merges\"\xb4\x05\n" +
 	"\tSubscribe\x12\"\n" +
 	"\fdestinations\x18\x01 \x03(\tR\fdestinations\x12\x1a\n" +
 	"\bconsumer\x18\x02 \x01(\tR\bconsumer\x12+\n" +
@@ -2043,13 +2099,15 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\breopened\x18\x10 \x01(\bR\breopened\x12\x19\n" +
 	"\buid_tags\x18\x11 \x01(\bR\auidTags\x12\x12\n" +
 	"\x04zone\x18\x12 \x01(\tR\x04zone\x12\x19\n" +
-	"\brelay_to\x18\x13 \x01(\tR\arelayTo\"F\n" +
+	"\brelay_to\x18\x13 \x01(\tR\arelayTo\x12\x1a\n" +
+	"\bisolates\x18\x14 \x01(\bR\bisolates\"F\n" +
 	"\tHeldLease\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
-	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\":\n" +
+	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\"d\n" +
 	"\x06Credit\x12\x1a\n" +
 	"\bmessages\x18\x01 \x01(\x03R\bmessages\x12\x14\n" +
-	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\"\xa3\x03\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12(\n" +
+	"\x10run_messages_max\x18\x03 \x01(\rR\x0erunMessagesMax\"\xed\x03\n" +
 	"\rLeaseResponse\x12*\n" +
 	"\x04runs\x18\x01 \x03(\v2\x16.spillway.v1.LeasedRunR\x04runs\x12\x1a\n" +
 	"\bdraining\x18\x02 \x01(\bR\bdraining\x123\n" +
@@ -2063,12 +2121,14 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"takes_acks\x18\t \x01(\bR\ttakesAcks\x12.\n" +
 	"\x05acked\x18\n" +
 	" \x03(\v2\x18.spillway.v1.AckResponseR\x05acked\x12\x17\n" +
-	"\arest_ms\x18\v \x01(\rR\x06restMsB\x06\n" +
+	"\arest_ms\x18\v \x01(\rR\x06restMs\x120\n" +
+	"\arevoked\x18\f \x03(\v2\x16.spillway.v1.HeldLeaseR\arevoked\x12\x16\n" +
+	"\x06urgent\x18\r \x01(\bR\x06urgentB\x06\n" +
 	"\x04_dry\"`\n" +
 	"\x10ReadyDestination\x12 \n" +
 	"\vdestination\x18\x01 \x01(\tR\vdestination\x12\x16\n" +
 	"\x06leases\x18\x02 \x01(\rR\x06leases\x12\x12\n" +
-	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xae\x04\n" +
+	"\x04etag\x18\x03 \x01(\tR\x04etag\"\xc8\x04\n" +
 	"\tLeasedRun\x12\x14\n" +
 	"\x05shard\x18\x01 \x01(\aR\x05shard\x12#\n" +
 	"\rfencing_token\x18\x02 \x01(\x06R\ffencingToken\x12$\n" +
@@ -2087,7 +2147,8 @@ const file_spillway_v1_queue_service_proto_rawDesc = "" +
 	"\aawaited\x18\x0e \x01(\bR\aawaited\x12\x14\n" +
 	"\x05probe\x18\x0f \x01(\bR\x05probe\x12\x16\n" +
 	"\x06merges\x18\x10 \x01(\bR\x06merges\x12!\n" +
-	"\fskips_pickup\x18\x11 \x01(\bR\vskipsPickup\"\xde\x01\n" +
+	"\fskips_pickup\x18\x11 \x01(\bR\vskipsPickup\x12\x18\n" +
+	"\asuspect\x18\x12 \x01(\bR\asuspect\"\xde\x01\n" +
 	"\rLeasedMessage\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x06R\bsequence\x12\x18\n" +
 	"\aattempt\x18\x02 \x01(\aR\aattempt\x12&\n" +
@@ -2202,26 +2263,27 @@ var file_spillway_v1_queue_service_proto_depIdxs = []int32{
 	14, // 18: spillway.v1.LeaseResponse.ready:type_name -> spillway.v1.ReadyDestination
 	8,  // 19: spillway.v1.LeaseResponse.unused:type_name -> spillway.v1.DestinationDemand
 	20, // 20: spillway.v1.LeaseResponse.acked:type_name -> spillway.v1.AckResponse
-	16, // 21: spillway.v1.LeasedRun.messages:type_name -> spillway.v1.LeasedMessage
-	17, // 22: spillway.v1.LeasedRun.gap:type_name -> spillway.v1.Gap
-	0,  // 23: spillway.v1.LeasedRun.lane:type_name -> spillway.v1.Lane
-	22, // 24: spillway.v1.LeasedMessage.message:type_name -> spillway.v1.Message
-	19, // 25: spillway.v1.AckRequest.settlements:type_name -> spillway.v1.Settlement
-	1,  // 26: spillway.v1.Settlement.outcome:type_name -> spillway.v1.Outcome
-	21, // 27: spillway.v1.Settlement.delay:type_name -> google.protobuf.Duration
-	2,  // 28: spillway.v1.AckResponse.results:type_name -> spillway.v1.SettlementResult
-	24, // 29: spillway.v1.AckResponse.errors:type_name -> spillway.v1.ItemError
-	3,  // 30: spillway.v1.QueueService.Produce:input_type -> spillway.v1.ProduceRequest
-	6,  // 31: spillway.v1.QueueService.Lease:input_type -> spillway.v1.LeaseRequest
-	18, // 32: spillway.v1.QueueService.Ack:input_type -> spillway.v1.AckRequest
-	5,  // 33: spillway.v1.QueueService.Produce:output_type -> spillway.v1.ProduceResponse
-	13, // 34: spillway.v1.QueueService.Lease:output_type -> spillway.v1.LeaseResponse
-	20, // 35: spillway.v1.QueueService.Ack:output_type -> spillway.v1.AckResponse
-	33, // [33:36] is the sub-list for method output_type
-	30, // [30:33] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	11, // 21: spillway.v1.LeaseResponse.revoked:type_name -> spillway.v1.HeldLease
+	16, // 22: spillway.v1.LeasedRun.messages:type_name -> spillway.v1.LeasedMessage
+	17, // 23: spillway.v1.LeasedRun.gap:type_name -> spillway.v1.Gap
+	0,  // 24: spillway.v1.LeasedRun.lane:type_name -> spillway.v1.Lane
+	22, // 25: spillway.v1.LeasedMessage.message:type_name -> spillway.v1.Message
+	19, // 26: spillway.v1.AckRequest.settlements:type_name -> spillway.v1.Settlement
+	1,  // 27: spillway.v1.Settlement.outcome:type_name -> spillway.v1.Outcome
+	21, // 28: spillway.v1.Settlement.delay:type_name -> google.protobuf.Duration
+	2,  // 29: spillway.v1.AckResponse.results:type_name -> spillway.v1.SettlementResult
+	24, // 30: spillway.v1.AckResponse.errors:type_name -> spillway.v1.ItemError
+	3,  // 31: spillway.v1.QueueService.Produce:input_type -> spillway.v1.ProduceRequest
+	6,  // 32: spillway.v1.QueueService.Lease:input_type -> spillway.v1.LeaseRequest
+	18, // 33: spillway.v1.QueueService.Ack:input_type -> spillway.v1.AckRequest
+	5,  // 34: spillway.v1.QueueService.Produce:output_type -> spillway.v1.ProduceResponse
+	13, // 35: spillway.v1.QueueService.Lease:output_type -> spillway.v1.LeaseResponse
+	20, // 36: spillway.v1.QueueService.Ack:output_type -> spillway.v1.AckResponse
+	34, // [34:37] is the sub-list for method output_type
+	31, // [31:34] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_spillway_v1_queue_service_proto_init() }
