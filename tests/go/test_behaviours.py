@@ -1,21 +1,25 @@
 """Holds the Go client and the Python client to one list of behaviours. What one of them learns gets
-a row here."""
+a row here, or a test below if it needs a worker in a process of its own."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import signal
 import subprocess
+import sys
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
 import pytest
+from spillway.broker.core.features import EXPIRY_ATTEMPTS
 from spillway.client import (
     Client,
     Closed,
     DeliveryPolicy,
     Destination,
     InvalidArgument,
+    NackPolicy,
     PartialFailure,
     Receipt,
     Record,
@@ -26,8 +30,13 @@ from spillway.client import (
     Throttled,
 )
 
+from testkit import signals
 from tests.checkout import ROOT
+from tests.go.tofu import started
 from tests.go.toolchain import build
+from tests.go.workplace import Workplace
+from tests.integration.cluster_process import ClusterProcesses
+from tests.waiting import until
 
 pytestmark = pytest.mark.xdist_group("go-behaviours")
 HOUR, DAY = 3600, 86400  # a client that lingers for an hour fails by the test's timeout
@@ -137,7 +146,7 @@ def fate(result):
 
 
 async def in_python(client, script):
-    producer, told, started = (
+    producer, told, sending = (
         client.producer(linger=script["linger"], in_flight_bytes_max=script["buffer"]),
         [],
         [],
@@ -167,10 +176,10 @@ async def in_python(client, script):
     for step in script["steps"]:
         match step["do"]:
             case "start":
-                started.append(asyncio.create_task(send_all(step["records"])))
+                sending.append(asyncio.create_task(send_all(step["records"])))
                 await asyncio.sleep(0.05)  # makes it likely that a request lingers by the next step
             case "first":
-                await started[0]
+                await sending[0]
             case "send":
                 await send_all(step["records"])
             case "flush":
@@ -190,9 +199,18 @@ async def in_python(client, script):
                                     "throttled": Throttled(delay=one["after"]),
                                     "reject": Reject(),
                                 }[one["kind"]]
-    await asyncio.gather(*started)
+    await asyncio.gather(*sending)
     await producer.close(flush=False)
     return told
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    """The node has two processes, so that a consumer's credit has to be divided."""
+    flags = ["--processes", "2", "--shards", "4"]
+    nodes = ClusterProcesses(tmp_path_factory.mktemp("behaviours"), 1, flags)
+    with started(nodes, EXPIRY_ATTEMPTS):
+        yield nodes.addresses[0]
 
 
 @pytest.fixture(scope="module")
@@ -223,3 +241,130 @@ async def test_both_clients_behave_alike(name, language, program, address):
             behaviour.told,
             behaviour.left,
         )
+
+
+@pytest.fixture(scope="module", params=["go", "python"])
+def command(request):
+    if request.param == "go":
+        return [build("./internal/testcmd/worker", ROOT / "go")]
+    return [sys.executable, "-P", ROOT / "tests/go/worker.py"]
+
+
+@pytest.fixture
+def place(request, client, address, command, tmp_path):
+    place = Workplace(client, address, request.node.name, command, tmp_path / "journal")
+    yield place
+    place.end()
+
+
+async def test_a_job_that_kills_its_workers_is_the_only_dead_letter(place):
+    await place.create(lease_seconds=1, nack_policy=NackPolicy.BLOCK_UNTIL, attempts_max=3)
+    await place.send("before", "before", "kill", "behind", key="k")
+    await place.send(*["work:0.05"] * 8)
+
+    async def is_empty():
+        if not place.workers or place.workers[-1].poll() is not None:
+            place.start(concurrency=16)
+        return not (await place.stats()).messages
+
+    await until(is_empty, lambda: place.told)
+    assert await place.dead_letters() == ["kill"]
+    healthy = {line for line in place.told if not line.startswith("kill")}
+    assert healthy == {"before@1", "behind@1", "work:0.05@1"}
+
+
+async def test_a_stop_finishes_the_running_job_and_gives_back_the_others(place):
+    await place.create()
+    worker = await place.start_busy(credit=8)
+    await place.send("a", "b")
+    await place.until_stats(leased=3)
+    worker.terminate()
+    await place.until_stats(leased=1)
+    worker.stdin.write(b"\n")
+    await until(lambda: worker.poll() is not None)
+    stats = await place.stats()
+    assert (worker.returncode, place.told) == (0, ["hold@1"])
+    assert (stats.acked_total, stats.messages, stats.leased, stats.retried_total) == (1, 2, 0, 0)
+
+
+async def test_no_job_waits_at_a_busy_worker_beside_an_idle_one(place):
+    await place.create()
+    await place.start_busy(credit=16)
+    await place.send(*["short"] * 4)
+    await place.until_stats(leased=5)
+    place.start()
+    await place.until_stats(messages=1)
+    assert place.told == ["hold@1", *["short@1"] * 4]
+
+
+async def test_a_job_that_exits_uses_up_its_attempts(place):
+    await place.create(nack_policy=NackPolicy.BLOCK_UNTIL, attempts_max=2)
+    await place.send("exit", "behind", key="k")
+    place.start()
+    await place.until_stats(messages=0)
+    assert (place.told, await place.dead_letters()) == (["exit@1", "exit@2", "behind@1"], ["exit"])
+
+
+async def test_each_job_of_a_key_gets_the_whole_time_limit(place):
+    await place.create()
+    await place.send(*["work:0.25"] * 14, key="k")
+    place.start(credit=64, limit=3)
+    await place.until_stats(messages=0)
+    assert place.told == ["work:0.25@1"] * 14
+
+
+async def test_a_job_that_hangs_loses_an_attempt(place):
+    await place.create(lease_seconds=1)
+    await place.send("hang")
+    place.start(concurrency=16, limit=0.1)
+    await place.until_told("hang@2")
+
+
+async def test_no_job_begins_after_its_lease_has_ended(place):
+    await place.create(lease_seconds=1)
+    await place.send("hold", "late", "late", key="k")
+    worker = place.start(credit=64)
+    await place.until_told("hold@1")
+    signals.freeze(worker.pid)
+    async with place.client.consumer(place.destination, lease_seconds=HOUR) as other:
+        for _ in range(3):
+            await (await other.next_message()).ack()
+    worker.stdin.write(b"\n")
+    worker.send_signal(signal.SIGCONT)
+    await place.send("last", key="k")
+    await place.until_told("last@1")
+    assert set(place.told) == {"hold@1", "last@1"}
+
+
+async def test_a_job_continues_a_trace_that_is_not_sampled(place):
+    await place.create()
+    trace_id = "0123456789abcdef" * 2
+    await place.send("trace", headers={"traceparent": f"00-{trace_id}-{'7' * 16}-00"})
+    place.start(traces=True)
+    await place.until_stats(messages=0)
+    assert place.told == ["trace@1", f"{trace_id} sampled=false"]
+
+
+async def test_a_purged_job_never_begins(place):
+    await place.create()
+    worker = await place.start_busy(credit=2)
+    await place.send("purged", key="k")
+    await place.until_stats(leased=2)
+    await place.client.admin.purge(place.destination, tenant="", key="k")
+    await place.send("last")
+    await place.until_stats(leased=2)  # The worker has credit for it once it knows of the purge.
+    worker.stdin.write(b"\n")
+    await place.until_stats(messages=0)
+    assert place.told == ["hold@1", "last@1"]
+
+
+async def test_a_quiet_tenant_does_not_wait_behind_prefetched_jobs(place):
+    await place.create()
+    await place.send(*["work:0.11"] * 100, tenant="noisy")  # too slow to be prefetched
+    place.start()
+    await until(lambda: len(place.told) >= 2)
+    await place.send("quiet", tenant="quiet")
+    begun = len(place.told)
+    await place.until_told("quiet@1")
+    # Each process may have granted one job, and may have the turn for one more.
+    assert place.told.index("quiet@1") - begun <= 4
