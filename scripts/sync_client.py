@@ -4,7 +4,8 @@ docstrings and calls. `--check` only names the files that are not up to date.
 | in the asyncio client | in `spillway.client.sync` |
 | --- | --- |
 | a property | the same property |
-| a coroutine | waits for it; `close` and `flush` do nothing in a forked process |
+| a coroutine | waits for it; `close` does nothing in a forked process |
+| `Producer.send` | has a default timeout; `submit` works as the original, and returns a future |
 | an asynchronous generator | a list if its name begins with `list_`, else an iterator |
 | a method that returns a `Settlement` | waits for the commit, unless `wait=False` |
 | an `Iterable` argument | is read in the caller's thread, where it may block |
@@ -80,12 +81,11 @@ CLIENT = '''class ClientMethods(ABC):
 PRODUCER = '''class ProducerMethods(ABC):
     """Forwards to `spillway.client.Producer`."""
 
-    _loop: LoopThread
-    _producer: aio_producer.Producer
+    _send_timeout: float | None
 
     @abstractmethod
     def _here(self) -> tuple[LoopThread, aio_producer.Producer]:
-        """Returns the loop and the producer of this process. After a fork, makes new ones."""
+        """Returns the loop and the producer of this process. Makes them if there are none."""
 '''
 CONSUMER = '''class ConsumerMethods:
     """Forwards to `spillway.client.Consumer`."""
@@ -137,10 +137,9 @@ FILES = {  # module of client/sync -> its docstring, its classes
 Each method hands a call of the asyncio client to a `LoopThread`. Its `run` waits for the result,
 and its `submit` returns a future. The subclasses add `with` blocks and iteration.
 
-A forked process does not inherit that thread. There, `running` and `_here` first make a new client
-or producer, while a consumer raises Forked. `flush` and `close` must not wait for the parent's
-work, so they use the loop's `end`, which works as `run` but does nothing after a fork. `topology`
-only reads an attribute, and needs no thread.
+`running` and `_here` start that thread at the first call in each process, and make a new client or
+producer for it. A consumer raises Forked in a forked process. Its `close` must not wait for the
+parent's work, so it uses the loop's `end`, which works as `run` but does nothing after a fork.
 
 The methods' docstrings are those of the asyncio client. Where they speak of tasks, read threads.
 A blocking call is cancelled by KeyboardInterrupt.
@@ -158,7 +157,7 @@ A blocking call is cancelled by KeyboardInterrupt.
                 "producer.producer",
                 "Producer",
                 PRODUCER,
-                "send send_many flush close",
+                "send send_many",
                 "self._producer",
                 after_forks=True,
             ),
@@ -176,6 +175,7 @@ A blocking call is cancelled by KeyboardInterrupt.
 IMPORTS = {
     "ABC": "from abc import ABC",
     "abstractmethod": "from abc import abstractmethod",
+    "EllipsisType": "from types import EllipsisType",
     "partial": "from functools import partial",
     "Iterator": "from collections.abc import Iterator",
     "concurrent": "import concurrent.futures",
@@ -356,16 +356,19 @@ def forwarded(twin: Twin, function: Function) -> Iterator[str]:
             returns,
             doc,
             filled("self._make = partial(", [f"aio.{twin.original}", *passed], ")", 8),
-            f"{inner} = self._make()",
+            f"{inner} = self._make()  # checks the options, and touches no thread or socket",
             "self._loop: LoopThread | None = None",
+            "self._is_open = False",
         )
     elif "property" in map(ast.unparse, function.decorator_list):
         value = f"{inner}.{name}"
         if returns in ("Admin", "Cluster"):
             before, value = (
-                [f"loop = {loop}  # replaces the client in a forked process"],
+                [f"loop = {loop}  # may replace the client"],
                 f"{returns}({inner}, loop)",
             )
+        elif twin.original == "Client":
+            before = [f"{loop}  # may replace the client"]
         yield "@property\n" + method(name, declared, returns, doc, *before, f"return {value}")
     elif returns == "Settlement":
         yield method(
@@ -391,30 +394,36 @@ def forwarded(twin: Twin, function: Function) -> Iterator[str]:
         raise SystemExit(
             f"{twin.original}.{name} is no coroutine, and scripts/sync_client.py has no rule for it"
         )
-    elif name in ("close", "flush"):
+    elif name == "close":
         yield method(name, declared, returns, doc, call(f"{loop}.end"))
     else:
         if twin.after_forks:
             loop, inner = "loop", twin.original.lower()
             before = [f"{loop}, {inner} = self._here()"]
+        waiting = call(f"{'' if returns == 'None' else 'return '}{loop}.run")
+        if name != "send":
+            yield method(name, declared, returns, doc, *before, waiting)
+            return
+        assert declared[-1].startswith("timeout: ")
         yield method(
             name,
-            declared,
+            [*declared[:-1], "timeout: float | EllipsisType | None = ..."],
             returns,
-            doc,
+            f"{doc}\n\nHere, `timeout` defaults to the producer's `send_timeout`. Pass None to "
+            "wait without a limit.",
+            "if timeout is ...:\n    timeout = self._send_timeout",
             *before,
-            call(f"{'' if returns == 'None' else 'return '}{loop}.run"),
+            waiting,
         )
-        if name == "send":
-            yield method(
-                "submit",
-                declared,
-                f"concurrent.futures.Future[{returns}]",
-                "Works as `send`, but returns a future at once. "
-                "It never waits for room in the buffer, so limit the number of futures.",
-                *before,
-                call(f"return {loop}.submit"),
-            )
+        yield method(
+            "submit",
+            declared,
+            f"concurrent.futures.Future[{returns}]",
+            "Works as `send`, but returns a future at once, and has no timeout by default. "
+            "It never waits for room in the buffer, so limit the number of futures.",
+            *before,
+            call(f"return {loop}.submit"),
+        )
 
 
 # Writing modules

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Sequence
-from types import TracebackType
+from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING
 
 from spillway.client import forks
@@ -20,12 +20,13 @@ from spillway.client.consumer.consumer import (
     LEASE_TOTAL_SECONDS,
     Consumer,
 )
-from spillway.client.errors import Closed, InvalidArgument, SpillwayError, Unavailable, texts
+from spillway.client.errors import Closed, SpillwayError, Unavailable, texts
 from spillway.client.leases import LeasedRun
+from spillway.client.net import greenlets
 from spillway.client.net.connection import Channels, Health
-from spillway.client.net.security import Security
+from spillway.client.net.environment import seeds_and_security
 from spillway.client.net.topology import Router, Topology, TopologyWatch
-from spillway.client.producer.producer import IN_FLIGHT_BYTES_MAX, Producer
+from spillway.client.producer.producer import CLOSE_SECONDS, IN_FLIGHT_BYTES_MAX, Producer
 from spillway.client.tracing import LateTracing
 from spillway.contract.limits import PAYLOAD_BYTES_MAX
 
@@ -37,9 +38,10 @@ if TYPE_CHECKING:
 class Client:
     """Connects to a cluster. Use it as `async with`, in one event loop.
 
-    `addresses` is one `host:port` or several. Any live node of the cluster will do; the client
-    finds the others through it. `payload_bytes_max` is checked before a record is sent; set it to
-    the nodes' setting if that is not the default.
+    `addresses` is one `host:port` or several, as a list or with commas. Any live node of the
+    cluster will do; the client finds the others through it. The default is SPILLWAY_ADDRESS, or
+    else 127.0.0.1:7070. `payload_bytes_max` is checked before a record is sent; set it to the
+    nodes' setting if that is not the default.
 
     `tls_ca` is a PEM file with the CA that signed the nodes' certificates, or "default" for public
     CAs; without it there is no TLS. `tls_cert` and `tls_key` are PEM files with the client's own
@@ -48,34 +50,35 @@ class Client:
     who calls. The files are read again when they change, for new calls and streams. Raises
     InvalidArgument for options that do not go together, and for files that cannot be read.
 
+    These six options default to variables such as SPILLWAY_TOKEN_FILE and SPILLWAY_TLS_CA, unless
+    `addresses` has an address that is not in SPILLWAY_ADDRESS. Pass "" to ignore a variable.
+
     `tracer_provider` is OpenTelemetry's, for spans. The default is the one configured for the
     process, if any.
     """
 
     def __init__(
         self,
-        addresses: str | Sequence[str] = "127.0.0.1:7070",
+        addresses: str | Sequence[str] | EllipsisType = ...,
         *,
         payload_bytes_max: int = PAYLOAD_BYTES_MAX,
-        tls_ca: str = "",
-        tls_cert: str = "",
-        tls_key: str = "",
-        tls_server_name: str = "",
-        token: str = "",
-        token_file: str = "",
+        tls_ca: str | None = None,
+        tls_cert: str | None = None,
+        tls_key: str | None = None,
+        tls_server_name: str | None = None,
+        token: str | None = None,
+        token_file: str | None = None,
         tracer_provider: TracerProvider | None = None,
     ) -> None:
-        self._seeds = texts("addresses", addresses)
-        if not self._seeds or not all(":" in address for address in self._seeds):
-            raise InvalidArgument("addresses", f"{addresses!r} is not host:port, or a list of them")
-        self._security = Security(
-            tls_ca=tls_ca,
-            tls_cert=tls_cert,
-            tls_key=tls_key,
-            tls_server_name=tls_server_name,
-            token=token,
-            token_file=token_file,
-        )
+        options = {
+            "tls_ca": tls_ca,
+            "tls_cert": tls_cert,
+            "tls_key": tls_key,
+            "tls_server_name": tls_server_name,
+            "token": token,
+            "token_file": token_file,
+        }
+        self._seeds, self._security = seeds_and_security(addresses, options, os.environ)
         self._payload_bytes_max = payload_bytes_max
         self._tracing = LateTracing(tracer_provider)
         self._channels: Channels | None = None
@@ -92,6 +95,7 @@ class Client:
 
     async def __aenter__(self) -> Client:
         forks.prepare()
+        greenlets.prepare()
         self._process = os.getpid()
         self._channels = Channels(self._security)
         health = Health(asyncio.get_running_loop().time)
@@ -175,7 +179,7 @@ class Client:
         linger: float = 0.0,
         in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX,
         producer_id: str | None = None,
-        close_timeout: float = 30.0,
+        close_timeout: float = CLOSE_SECONDS,
     ) -> Producer:
         """Creates a producer.
 

@@ -21,6 +21,7 @@ from contextlib import AbstractContextManager, contextmanager
 from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 from types import ModuleType
+from typing import ClassVar
 
 from spillway.client.errors import Forked
 from spillway.system.memory_files import memory_file
@@ -32,21 +33,23 @@ _LIBRARY = "grpc._cython.cygrpc"
 class _State:
     """What this process knows about its use of gRPC. A forked child inherits it."""
 
-    lock = threading.RLock()
+    locks: ClassVar[dict[int, AbstractContextManager[object]]] = {}  # by the id of the process
     used = False  # whether this process has opened a connection
     lost = False  # whether gRPC is unusable, because the parent process had opened one
 
 
 def lock() -> AbstractContextManager[object]:
     """Returns the lock that is held while a client opens. A child gets a new one."""
-    return _State.lock
+    # It is made at its first use, because gunicorn applies gevent's patches after the fork. A lock
+    # from before them would let all greenlets of a thread in at once.
+    return _State.locks.setdefault(os.getpid(), threading.RLock())
 
 
 def prepare() -> None:
     """Makes gRPC work in this process. Raises Forked if it cannot."""
     if not _State.lost:
         return
-    with _State.lock:
+    with lock():
         if _State.lost:  # another thread may have loaded it while this one waited
             _load_anew()
             _State.lost = _State.used = False
@@ -137,7 +140,7 @@ def _load_anew() -> None:
 
 
 def _in_child() -> None:
-    _State.lock = threading.RLock()
+    _State.locks.clear()
     _State.lost = _State.lost or _State.used
 
 

@@ -95,6 +95,24 @@ with connect() as client, client.producer() as producer, client.consumer("x") as
 print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
+OTHER_LIBRARY = """
+import grpc
+client = connect().open()
+producer = client.producer()
+threads = len(os.listdir("/proc/self/task"))
+def work():
+    with grpc.insecure_channel(sys.argv[1]) as channel:
+        channel.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=30)
+    producer.send("x", b"child")
+print(threads, forked(work))
+"""
+
+AT_EXIT = """
+import atexit
+producer = connect().open().producer()
+atexit.register(lambda: print(producer.send("x", b"last").sequence > 0))
+"""
+
 
 def run(program: str, address: str, **options: str) -> str:
     """Runs a program, and returns what it prints. The program must succeed, and nothing may appear
@@ -115,11 +133,14 @@ WORKED = "0 [None, None, None, None]\n[-2, -1, 0, 1, 2, 3, 10, 11, 20, 21, 30, 3
 
 
 def test_programs_that_fork(cluster: Callable[..., Any]) -> None:
-    """Children can use the client or leave it alone, and their parents keep working. A consumer
+    """Children can use the client or leave it alone, and their parents keep working. A client that
+    is only opened leaves other gRPC libraries intact, and may first be used on exit. A consumer
     stays with the process that made it. A child that leaves its parent's blocks closes nothing of
     the parent's."""
     address = cluster(1).addresses[0]
     assert run(NOTHING, address) == "{0}"
+    assert run(OTHER_LIBRARY, address) == "1 0"
+    assert run(AT_EXIT, address) == "True"
     assert run(WORKS, address) == WORKED
     assert run(CONSUMER, address) == "0"
     assert run(LEAVES, address) == "7"

@@ -7,10 +7,9 @@ a restart. If a changed file cannot be read, its previous contents stay in use.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import grpc
@@ -66,20 +65,26 @@ class Security:
             raise InvalidArgument("token_file", "cannot be combined with token")
 
         self.tls = bool(tls_ca)
-        self._files = ("" if tls_ca == GRPC_ROOTS else tls_ca, tls_key, tls_cert)
+        # These are in the order in which gRPC takes them.
+        self._files = {
+            "tls_ca": "" if tls_ca == GRPC_ROOTS else tls_ca,
+            "tls_key": tls_key,
+            "tls_cert": tls_cert,
+        }
         self._server_name = tls_server_name
         self._token = _checked("token", token or "")
         self._token_file = token_file
         self._token_stamp: _Stamp = ()
         self._stamp: _Stamp = ()
-        self._credentials: grpc.ChannelCredentials | None = None
-        self._made_by: ModuleType | None = None
+        # The contents of `_files`. gRPC gets them only with the first channel, because a process
+        # that has used gRPC cannot fork safely.
+        self._pems: tuple[bytes | None, ...] = ()
         self.version = 0  # of the certificates; grows each time they are read
         self._warned = False
         if self.tls:
             self._read()
         if token_file:
-            self._token_stamp = _stamp("token_file", (token_file,))
+            self._token_stamp = _stamp({"token_file": token_file})
             self._token = _checked("token_file", _text("token_file", token_file))
 
     def refresh(self) -> int:
@@ -87,7 +92,7 @@ class Security:
         the old ones if that fails."""
         if self.tls:
             try:
-                if _stamp("tls", self._files) != self._stamp or self._made_by is not grpc:
+                if _stamp(self._files) != self._stamp:
                     self._read()
             except InvalidArgument as error:
                 log.warning("%s; keeping the previous contents", error)
@@ -105,7 +110,7 @@ class Security:
         if is_private(address):
             # http_proxy in the environment is for distant hosts.
             options.append(("grpc.enable_http_proxy", 0))
-        if self._credentials is None:
+        if not self.tls:
             if (self._token or self._token_file) and not self._warned and not is_loopback(address):
                 self._warned = True
                 log.warning(
@@ -116,7 +121,8 @@ class Security:
         else:
             if self._server_name:
                 options.append(("grpc.ssl_target_name_override", self._server_name))
-            channel = grpc.aio.secure_channel(address, self._credentials, options=options)
+            credentials = grpc.ssl_channel_credentials(*self._pems)
+            channel = grpc.aio.secure_channel(address, credentials, options=options)
         return (
             _TokenChannel(channel, self._metadata) if self._token or self._token_file else channel
         )
@@ -125,7 +131,7 @@ class Security:
         """Returns the token that a call made now carries, or ""."""
         if self._token_file:
             try:
-                if (stamp := _stamp("token_file", (self._token_file,))) != self._token_stamp:
+                if (stamp := _stamp({"token_file": self._token_file})) != self._token_stamp:
                     self._token = _checked("token_file", _text("token_file", self._token_file))
                     self._token_stamp = stamp
             except InvalidArgument as error:  # the file is just being replaced
@@ -136,15 +142,8 @@ class Security:
         return (("authorization", f"Bearer {self.token()}"),)
 
     def _read(self) -> None:
-        stamp = _stamp("tls", self._files)
-        ca, key, cert = (
-            _bytes(name, path)
-            for name, path in zip(("tls_ca", "tls_key", "tls_cert"), self._files, strict=True)
-        )
-        with forks.first_use():
-            self._credentials = grpc.ssl_channel_credentials(ca, key, cert)
-        # A forked process loads a second copy of gRPC, which cannot use these credentials.
-        self._made_by = grpc
+        stamp = _stamp(self._files)
+        self._pems = tuple(_bytes(name, path) for name, path in self._files.items())
         self._stamp = stamp
         self.version += 1
 
@@ -188,9 +187,9 @@ def _checked(name: str, token: str) -> str:
     return token
 
 
-def _stamp(name: str, paths: Sequence[str]) -> _Stamp:
+def _stamp(paths: Mapping[str, str]) -> _Stamp:
     out = []
-    for path in paths:
+    for name, path in paths.items():
         if path:
             try:
                 out.append(stamp_of(path))

@@ -67,6 +67,10 @@ log = logging.getLogger("spillway.client")
 
 METHOD = "/spillway.v1.QueueService/Produce"
 IN_FLIGHT_BYTES_MAX = 64 << 20
+CLOSE_SECONDS = 30.0
+# A stream sends at most this much before its first response. By default, nginx cuts a stream after
+# 1 MiB, so a producer that began each stream with more would never get anything confirmed.
+OPENING_BYTES_MAX = 256 << 10
 # A stream may have this many requests of any size in flight, so that one can travel while the other
 # commits. It may have up to REQUESTS_MAX if the further ones are large.
 EAGER_REQUESTS_MAX = 2
@@ -239,12 +243,18 @@ class _Stream(RequestStream[_Request]):
         parts: list[tuple[_Track, list[Entry]]] = []
         records = RECORDS_PER_REQUEST_MAX
         room = FRAME_BYTES_SOFT_MAX - len(head)
+        may_exceed = True  # whether the first record may be larger than the room
+        if not self.got_response:
+            room = OPENING_BYTES_MAX - len(head) - sum(len(sent.frame) for sent in self.in_flight)
+            may_exceed = not self.in_flight
         number = frames.number
 
         for _ in range(len(ready)):
             track = ready.popleft()
             if track.producer_id == producer_id and track.sendable:
-                entries, size = track.take(records, room - frames.NUMBER_BYTES, oversize=not parts)
+                entries, size = track.take(
+                    records, room - frames.NUMBER_BYTES, oversize=may_exceed and not parts
+                )
                 if entries:
                     parts.append((track, entries))
                     for entry in entries:
@@ -301,18 +311,13 @@ class Producer:
         in_flight_bytes_max: int = IN_FLIGHT_BYTES_MAX,
         producer_id: str | None = None,
         payload_bytes_max: int,
-        close_timeout: float = 30.0,
+        close_timeout: float = CLOSE_SECONDS,
         tracing: Callable[[], Tracing | None] = lambda: None,
     ) -> None:
+        check_options(linger, in_flight_bytes_max, producer_id, close_timeout)
         self.linger = linger
         self.payload_bytes_max = payload_bytes_max
         self._id_prefix = producer_id
-        prefix_bytes_max = PRODUCER_ID_BYTES_MAX - SUFFIX_BYTES
-        if (
-            producer_id is not None
-            and not 0 < len(frames.name_bytes("producer_id", producer_id)) <= prefix_bytes_max
-        ):
-            raise InvalidArgument("producer_id", f"it must have 1 to {prefix_bytes_max} bytes")
         self.producer_id = self._fresh_id()
 
         self._router = router
@@ -459,10 +464,6 @@ class Producer:
         `Client.wait_ready`) and the sends that waited for it have gone on."""
         if self._closed:
             raise Closed("the producer is closed")
-        if not self._router.watch.current.shard_count:
-            raise Unavailable("the topology is not known yet; await Client.wait_ready() first")
-        if self._topology_waiters:
-            raise Unavailable("earlier sends are still queued; retry shortly")
         record = record_type(lane)(
             destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id
         )
@@ -480,6 +481,10 @@ class Producer:
         return future
 
     def _send_nowait(self, record: Record) -> asyncio.Future[Receipt]:
+        if not self._router.watch.current.shard_count:
+            raise Unavailable("the topology is not known yet; await Client.wait_ready() first")
+        if self._topology_waiters:
+            raise Unavailable("earlier sends are still queued; retry shortly")
         track, body = self._encode(record)
         if not self._take_room(len(body) + ENTRY_BYTES):
             raise BufferFull(
@@ -521,19 +526,8 @@ class Producer:
         deadline = None if timeout is None else self._loop.time() + timeout
         await self._ready(deadline)
 
-        encode, records = self._encode, list(records)
-        encoded: list[tuple[_Track, bytes]] = []
-        try:
-            for record in records:
-                encoded.append(encode(record))
-        except InvalidArgument as error:
-            _, _, description = str(error).partition(": ")
-            raise InvalidArgument(f"records[{len(encoded)}].{error.field}", description) from None
-        except TypeError, ValueError:
-            # The loop has stopped at `record`, which could not be unpacked or encoded.
-            if isinstance(record, Record):
-                raise  # a bug
-            raise wrong_type(f"records[{len(encoded)}]", record, "a Record") from None
+        records = list(records)
+        encoded = encode_each(records, self._encode)
         if not encoded:
             return []
 
@@ -972,10 +966,50 @@ class _FreeingRoom:
         )
 
 
+def check_options(
+    linger: float, in_flight_bytes_max: int, producer_id: str | None, close_timeout: float | None
+) -> None:
+    """Raises InvalidArgument for options that no producer can have."""
+    check_seconds("linger", linger)
+    if close_timeout is not None:
+        check_seconds("close_timeout", close_timeout)
+    if not isinstance(in_flight_bytes_max, int | float):
+        raise wrong_type("in_flight_bytes_max", in_flight_bytes_max, "int")
+    prefix_bytes_max = PRODUCER_ID_BYTES_MAX - SUFFIX_BYTES
+    if (
+        producer_id is not None
+        and not 0 < len(frames.name_bytes("producer_id", producer_id)) <= prefix_bytes_max
+    ):
+        raise InvalidArgument("producer_id", f"it must have 1 to {prefix_bytes_max} bytes")
+
+
+def encode_each[T](records: list[Record], encode: Callable[[Record], T]) -> list[T]:
+    """Encodes records. Raises InvalidArgument that names the first invalid one by its position."""
+    encoded: list[T] = []
+    try:
+        for record in records:
+            encoded.append(encode(record))
+    except InvalidArgument as error:
+        _, _, description = str(error).partition(": ")
+        raise InvalidArgument(f"records[{len(encoded)}].{error.field}", description) from None
+    except TypeError, ValueError:
+        # The loop has stopped at `record`, which could not be unpacked or encoded.
+        if isinstance(record, Record):
+            raise  # a bug
+        raise wrong_type(f"records[{len(encoded)}]", record, "a Record") from None
+    return encoded
+
+
 def _closed_error(sent: bool) -> SpillwayError:
     if sent:
         return OutcomeUnknown("the producer was closed before the record was acknowledged")
     return Closed("the producer was closed before the record was sent")
 
 
-__all__: Sequence[str] = ["IN_FLIGHT_BYTES_MAX", "Producer"]
+__all__: Sequence[str] = [
+    "CLOSE_SECONDS",
+    "IN_FLIGHT_BYTES_MAX",
+    "Producer",
+    "check_options",
+    "encode_each",
+]

@@ -151,11 +151,8 @@ def connect(connection: Connection, tracer_provider: TracerProvider | None = Non
     from spillway.client.client import Client
     from spillway.client.errors import InvalidArgument
 
-    security = {
-        name: value
-        for name in OPTIONS
-        if name != "address" and (value := getattr(connection, name)) is not None
-    }
+    # `resolve` has weighed the variables already, and "" keeps the client from reading them again.
+    security = {name: getattr(connection, name) or "" for name in OPTIONS if name != "address"}
     # An option of TLS or authentication must never be dropped silently.
     for name in security.keys() - inspect.signature(Client).parameters:
         raise InvalidArgument(

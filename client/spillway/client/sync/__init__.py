@@ -1,9 +1,9 @@
 """Offers the client to programs without asyncio: the same names and arguments as `spillway.client`,
 without `await`.
 
-One background thread runs the asyncio client, so handlers never hold up lease extensions. Objects
-may be used from any thread. Where the asyncio API has an asynchronous context manager or iterator,
-there is a plain one here.
+One background thread runs the asyncio client, so handlers never hold up lease extensions. It starts
+with the first call that needs a node. Objects may be used from any thread or greenlet. Where the
+asyncio API has an asynchronous context manager or iterator, there is a plain one here.
 
     with Client("127.0.0.1:7070") as client:
         with client.producer() as producer:

@@ -5,10 +5,9 @@
 Each method hands a call of the asyncio client to a `LoopThread`. Its `run` waits for the result,
 and its `submit` returns a future. The subclasses add `with` blocks and iteration.
 
-A forked process does not inherit that thread. There, `running` and `_here` first make a new client
-or producer, while a consumer raises Forked. `flush` and `close` must not wait for the parent's
-work, so they use the loop's `end`, which works as `run` but does nothing after a fork. `topology`
-only reads an attribute, and needs no thread.
+`running` and `_here` start that thread at the first call in each process, and make a new client or
+producer for it. A consumer raises Forked in a forked process. Its `close` must not wait for the
+parent's work, so it uses the loop's `end`, which works as `run` but does nothing after a fork.
 
 The methods' docstrings are those of the asyncio client. Where they speak of tasks, read threads.
 A blocking call is cancelled by KeyboardInterrupt.
@@ -21,6 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
+from types import EllipsisType
 from typing import TYPE_CHECKING
 
 from spillway.client import client as aio
@@ -46,15 +46,15 @@ class ClientMethods(ABC):
 
     def __init__(
         self,
-        addresses: str | Sequence[str] = "127.0.0.1:7070",
+        addresses: str | Sequence[str] | EllipsisType = ...,
         *,
         payload_bytes_max: int = PAYLOAD_BYTES_MAX,
-        tls_ca: str = "",
-        tls_cert: str = "",
-        tls_key: str = "",
-        tls_server_name: str = "",
-        token: str = "",
-        token_file: str = "",
+        tls_ca: str | None = None,
+        tls_cert: str | None = None,
+        tls_key: str | None = None,
+        tls_server_name: str | None = None,
+        token: str | None = None,
+        token_file: str | None = None,
         tracer_provider: TracerProvider | None = None,
     ) -> None:
         self._make = partial(
@@ -69,8 +69,9 @@ class ClientMethods(ABC):
             token_file=token_file,
             tracer_provider=tracer_provider,
         )
-        self._client = self._make()
+        self._client = self._make()  # checks the options, and touches no thread or socket
         self._loop: LoopThread | None = None
+        self._is_open = False
 
     def wait_ready(self, timeout: float | None = None) -> Topology:
         """Waits until every shard has a leader. Raises Unavailable after `timeout` seconds,
@@ -80,30 +81,30 @@ class ClientMethods(ABC):
     @property
     def topology(self) -> Topology:
         """The cluster as it is known now. Its `shard_count` is 0 while nothing is known."""
+        self.running()  # may replace the client
         return self._client.topology
 
     @property
     def admin(self) -> Admin:
         """Manages destinations, and shows what happened to their messages."""
-        loop = self.running()  # replaces the client in a forked process
+        loop = self.running()  # may replace the client
         return Admin(self._client, loop)
 
     @property
     def cluster(self) -> Cluster:
         """Reports the health of nodes, removes nodes, and takes backups."""
-        loop = self.running()  # replaces the client in a forked process
+        loop = self.running()  # may replace the client
         return Cluster(self._client, loop)
 
 
 class ProducerMethods(ABC):
     """Forwards to `spillway.client.Producer`."""
 
-    _loop: LoopThread
-    _producer: aio_producer.Producer
+    _send_timeout: float | None
 
     @abstractmethod
     def _here(self) -> tuple[LoopThread, aio_producer.Producer]:
-        """Returns the loop and the producer of this process. After a fork, makes new ones."""
+        """Returns the loop and the producer of this process. Makes them if there are none."""
 
     def send(
         self,
@@ -119,7 +120,7 @@ class ProducerMethods(ABC):
         ttl: float | None = None,
         dedup_id: str = "",
         lane: str = "live",
-        timeout: float | None = None,
+        timeout: float | EllipsisType | None = ...,
     ) -> Receipt:
         """Stores one message. Returns once a majority of its shard's replicas has it on disk.
 
@@ -130,7 +131,12 @@ class ProducerMethods(ABC):
         Raises InvalidArgument, DestinationNotFound, ResourceExhausted (as OverBudget) or
         PermissionDenied if the message is rejected; then it is not stored. Also raises SendTimeout
         (see its `outcome_unknown`), OutcomeUnknown and Closed. Cancelling drops a record that was
-        not sent yet; one that was sent may be stored."""
+        not sent yet; one that was sent may be stored.
+
+        Here, `timeout` defaults to the producer's `send_timeout`. Pass None to wait without a
+        limit."""
+        if timeout is ...:
+            timeout = self._send_timeout
         loop, producer = self._here()
         return loop.run(
             producer.send(
@@ -165,8 +171,8 @@ class ProducerMethods(ABC):
         lane: str = "live",
         timeout: float | None = None,
     ) -> concurrent.futures.Future[Receipt]:
-        """Works as `send`, but returns a future at once. It never waits for room in the buffer, so
-        limit the number of futures."""
+        """Works as `send`, but returns a future at once, and has no timeout by default. It never
+        waits for room in the buffer, so limit the number of futures."""
         loop, producer = self._here()
         return loop.submit(
             producer.send(
@@ -198,18 +204,6 @@ class ProducerMethods(ABC):
         order."""
         loop, producer = self._here()
         return loop.run(producer.send_many(list(records), timeout=timeout))
-
-    def flush(self) -> None:
-        """Waits until every earlier send has succeeded or failed. This includes sends that are
-        waiting for a node or for buffer space, and sends in tasks that have not started yet. Errors
-        are raised by the individual sends, not by `flush`."""
-        self._loop.end(self._producer.flush())
-
-    def close(self, *, flush: bool = True) -> None:
-        """Waits for the outcomes of earlier sends, at most `close_timeout` seconds, then ends the
-        streams. Records that have no outcome by then fail: with OutcomeUnknown if they were sent,
-        else with Closed. With `flush=False`, it does not wait."""
-        self._loop.end(self._producer.close(flush=flush))
 
 
 class ConsumerMethods:

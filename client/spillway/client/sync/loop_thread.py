@@ -3,6 +3,7 @@ client.
 
 Its methods hand a coroutine to that loop, and wait for the result in the caller's thread. A forked
 process does not have the thread, so calls there raise an error instead of hanging.
+`spillway.client.net.greenlets` explains what differs under gevent.
 """
 
 from __future__ import annotations
@@ -16,16 +17,46 @@ from typing import Any
 
 from spillway.client import forks
 from spillway.client.errors import Closed
+from spillway.client.net import greenlets
 
 
 class LoopThread:
     """Runs an event loop in a daemon thread."""
 
+    loop: asyncio.AbstractEventLoop
+    thread: threading.Thread | greenlets.RealThread
+
     def __init__(self) -> None:
+        self._process = os.getpid()
+        if greenlets.is_patched():
+            self._start_beside_greenlets()
+            return
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self._main, name="spillway client", daemon=True)
         self.thread.start()
-        self._process = os.getpid()
+
+    def _start_beside_greenlets(self) -> None:
+        """Lets the new thread make the loop, because gevent ties sockets to the thread that has
+        made them."""
+        making = greenlets.real_lock()
+        failures: list[OSError] = []
+
+        def main() -> None:
+            try:
+                self.loop = asyncio.new_event_loop()
+            except OSError as error:
+                failures.append(error)
+                return
+            finally:
+                making.release()
+            self._main()
+
+        making.acquire()
+        self.thread = greenlets.RealThread(main)
+        self.thread.start()
+        making.acquire()
+        if failures:
+            raise failures[0]
 
     @property
     def elsewhere(self) -> bool:
@@ -50,10 +81,30 @@ class LoopThread:
     def submit[T](self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Starts a coroutine in the loop. Raises Closed once the loop has ended, and Forked if it
         runs in the parent process."""
-        if not self.thread.is_alive():
+        if self.elsewhere or not self.thread.is_alive():
             coroutine.close()
             raise forks.foreign() if self.elsewhere else Closed("the client is closed")
+        if greenlets.is_patched():
+            return self._submit_from_greenlet(coroutine)
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
+
+    def _submit_from_greenlet[T](
+        self, coroutine: Coroutine[Any, Any, T]
+    ) -> concurrent.futures.Future[T]:
+        relay = greenlets.Relay[T]()
+        tasks: list[asyncio.Task[T]] = []
+
+        def begin() -> None:
+            tasks.append(self.loop.create_task(coroutine))
+            tasks[0].add_done_callback(relay.finish)
+
+        def pass_cancellation_on(future: concurrent.futures.Future[T]) -> None:
+            if future.cancelled() and not self.loop.is_closed():
+                self.loop.call_soon_threadsafe(lambda: tasks[0].cancel())
+
+        self.loop.call_soon_threadsafe(begin)
+        relay.future.add_done_callback(pass_cancellation_on)
+        return relay.future
 
     def end(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Works as `run`, for coroutines that close something. Does nothing in a forked process,

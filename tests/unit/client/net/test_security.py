@@ -68,7 +68,7 @@ class Server:
         ({"tls_cert": "c", "tls_key": "k"}, "tls_ca"),
         ({"tls_server_name": "n"}, "tls_ca"),
         ({"token": "t", "token_file": "f"}, "token_file"),
-        ({"tls_ca": "/none"}, "tls"),
+        ({"tls_ca": "/none"}, "tls_ca"),
         ({"token_file": "/none"}, "token_file"),
         ({"token": "a b"}, "token"),
         ({"token": "a\n"}, "token"),
