@@ -13,6 +13,7 @@ from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import msgspec
+from spillway.system.telemetry.baggage import without_baggage
 
 if TYPE_CHECKING:  # The loader's child processes would take twice as long to start.
     from spillway.client import LeasedRun
@@ -83,7 +84,7 @@ def lines_of(run: LeasedRun) -> list[Line]:
             key,
             message.id,
             lane,
-            message.headers,
+            without_baggage(message.headers),
             route=message.route,
         )
         if due_ms := message.deliver_unix_ms:

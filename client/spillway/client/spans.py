@@ -17,7 +17,8 @@ that one.
 
 The program that begins a trace decides whether it is sampled. Nothing is traced under a current
 span that is not sampled, nor for messages that are not, but their handlers inherit that decision.
-A message that already has a `traceparent` keeps it.
+A message that already has a `traceparent` keeps it. Baggage travels with the trace, sampled or not;
+see `spillway.system.telemetry.baggage`.
 """
 
 from __future__ import annotations
@@ -29,11 +30,14 @@ from typing import TYPE_CHECKING, Any
 
 from opentelemetry import context as otel_context
 from opentelemetry import trace
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.trace import Link, SpanContext, SpanKind, StatusCode, TraceFlags, TraceState
 from spillway.client.model import Receipt, Record
 from spillway.client.outcomes import ACK, EXTEND, SKIP, Outcome
+from spillway.contract.limits import HTTP_HEADERS_BYTES_MAX
 from spillway.contract.version import VERSION
 from spillway.system.telemetry import names
+from spillway.system.telemetry.baggage import BAGGAGE
 from spillway.system.telemetry.context import (
     LENGTH,
     TRACEPARENT,
@@ -48,8 +52,9 @@ if TYPE_CHECKING:
     from opentelemetry.trace import Span, TracerProvider
     from spillway.client.leases import LeasedMessage, LeasedRun, Settlement
 
-# Has the span that `Handling.enter` has made the current one, and the context before that.
+# Has the `Handling` whose `enter` has made a context, and the context before that.
 _ENTERED = otel_context.create_key("spillway.handling")
+_BAGGAGE_FORMAT = W3CBaggagePropagator()
 
 
 class Tracing:
@@ -62,14 +67,14 @@ class Tracing:
 
     def sending(self, record: Record) -> Sending:
         """Begins the span of a record that is sent by itself."""
-        if record.headers and TRACEPARENT in record.headers:
+        if not _takes_context(record):
             return Sending(None, record)
         return self._created("send", record)
 
     def creating(self, record: Record) -> tuple[Record, SpanContext | None]:
         """Makes the span of one of many records. Returns the record to send, and the span's context
         if it is sampled."""
-        if record.headers and TRACEPARENT in record.headers:
+        if not _takes_context(record):
             return record, None
         sending = self._created("create", record)
         if sending.span is None:
@@ -131,6 +136,7 @@ class Tracing:
         if not found:
             return
         run.traced = found
+        run.told = set()  # A run from before the provider was set shares its own with all others.
         attributes: dict[str, str | int] = {
             names.SYSTEM: names.SYSTEM_NAME,
             names.OPERATION_NAME: "receive",
@@ -163,19 +169,19 @@ class Tracing:
 
     def handling(self, message: LeasedMessage) -> Handling | None:
         """Begins the span of handling a message. Returns None if the message has no trace."""
-        context = _context_in(message.headers)
-        if context is None:
+        self.leave()  # A task may have inherited the trace of another message.
+        headers = message.headers
+        if (context := _context_in(headers)) is None:
             return None
-        self.leave()
-        if context.trace_flags.sampled:
-            return Handling(self._process_span(message.run, message, context))
-        return Handling(trace.get_current_span(_parent([context])), is_own=False)
+        if not context.trace_flags.sampled:
+            return Handling(context, headers, None)
+        return Handling(context, headers, self._process_span(message.run, message, context))
 
     def continue_run(self, run: LeasedRun) -> None:
         """Makes the first trace among a run's messages the current one, until `leave`."""
         for headers in run.headers_of_messages():
             if (context := _context_in(headers)) is not None:
-                Handling(trace.get_current_span(_parent([context])), is_own=False).enter()
+                Handling(context, headers, None).enter()
                 return
 
     @staticmethod
@@ -309,6 +315,14 @@ class Tracing:
         }
         contexts = [traced[i] for i in unreported]
         messages = run.messages
+        for i in unreported:  # They may have been settled through their run, or by `close`.
+            if not messages[i].in_block:
+                messages[i].end_span(None)
+        # The handler of one message also sends the outcomes of later ones that have waited for it.
+        current = otel_context.get_current()
+        entered: Any = otel_context.get_value(_ENTERED, current)
+        if entered is not None and entered[0].origin not in contexts:
+            current = entered[1]
         links = [
             Link(
                 traced[i],
@@ -318,7 +332,7 @@ class Tracing:
         ]
         return self._tracer.start_span(
             f"{what} {run.destination}",
-            _parent(contexts),
+            _parent(contexts, current),
             SpanKind.CLIENT,
             attributes,
             links[:LINKS_MAX],
@@ -386,26 +400,31 @@ class Handling:
     first and work afterwards. So the trace stays current until the handler takes its next message.
     """
 
-    __slots__ = ("_is_open", "_span")
+    __slots__ = ("_baggage", "_is_open", "origin", "span")
 
-    def __init__(self, span: Span, *, is_own: bool = True) -> None:
-        """`is_own` says that the span was made for this handling, and ends with it."""
-        self._span = span
-        self._is_open = is_own
+    def __init__(self, origin: SpanContext, headers: Mapping[str, str], span: Span | None) -> None:
+        """`origin` is the context in the message's `headers`. `span` was made for this handling,
+        and ends with it. Without one, the handler's spans are children of `origin`."""
+        self.origin = origin
+        self.span = trace.get_current_span(_parent([origin])) if span is None else span
+        self._is_open = span is not None
+        self._baggage = headers.get(BAGGAGE)
 
     def enter(self) -> None:
-        """Makes the span the current one."""
+        """Makes the span and the message's baggage the current ones."""
         self.leave()
         outer = otel_context.get_current()
-        inner = trace.set_span_in_context(self._span, outer)
-        otel_context.attach(otel_context.set_value(_ENTERED, (self._span, outer), inner))
+        inner = trace.set_span_in_context(self.span, outer)
+        if self._baggage:
+            inner = _BAGGAGE_FORMAT.extract({"baggage": self._baggage}, inner)
+        otel_context.attach(otel_context.set_value(_ENTERED, (self, outer), inner))
 
     @staticmethod
     def leave() -> None:
         """Undoes `enter`, unless the program has made another span the current one since. It uses
         no token, because a token is valid only in the task that made it."""
         entered: Any = otel_context.get_value(_ENTERED)
-        if entered is not None and trace.get_current_span() is entered[0]:
+        if entered is not None and trace.get_current_span() is entered[0].span:
             otel_context.attach(entered[1])
 
     def end(self, error: BaseException | None) -> None:
@@ -414,9 +433,9 @@ class Handling:
             self._is_open = False
             if error is not None and not isinstance(error, Outcome):
                 with suppress(Exception):  # Its `__str__` may be broken.
-                    self._span.record_exception(error)
-            fail(self._span, error)
-            self._span.end()
+                    self.span.record_exception(error)
+            fail(self.span, error)
+            self.span.end()
 
 
 def remote(headers: Mapping[str, str]) -> SpanContext | None:
@@ -454,18 +473,49 @@ def _traceparent(context: SpanContext) -> str:
     return f"00-{context.trace_id:032x}-{context.span_id:016x}-{int(context.trace_flags):02x}"
 
 
+def _takes_context(record: object) -> bool:
+    """Returns whether a record has no trace yet. One with wrong types is left to the producer,
+    whose error names the field."""
+    if not isinstance(record, Record) or not isinstance(record.payload, bytes | bytearray):
+        return False
+    headers = record.headers
+    return not headers or (isinstance(headers, Mapping) and TRACEPARENT not in headers)
+
+
 def _with_context(record: Record, context: SpanContext) -> Record:
     headers = dict(record.headers) if record.headers else {}
     headers[TRACEPARENT] = _traceparent(context)
     if context.trace_state:
         headers[TRACESTATE] = context.trace_state.to_header()
+    if BAGGAGE not in headers and (baggage := _baggage_beside(headers)):
+        headers[BAGGAGE] = baggage
     return record._replace(headers=headers)
 
 
-def _parent(contexts: list[SpanContext]) -> Any:
+def _baggage_beside(headers: Mapping[str, str]) -> str:
+    """Returns those entries of the current baggage that fit beside a record's headers, at any
+    destination."""
+    written: dict[str, str] = {}
+    try:
+        _BAGGAGE_FORMAT.inject(written)
+        if not written:
+            return ""
+        used = sum(len(name.encode()) + len(value.encode()) for name, value in headers.items())
+    except Exception:  # An entry may be unprintable, and the producer reports invalid headers.
+        return ""
+    room, kept = HTTP_HEADERS_BYTES_MAX - used - len(BAGGAGE), []
+    for entry in written["baggage"].split(","):  # They are percent-encoded, and so ASCII.
+        if len(entry) <= room:
+            kept.append(entry)
+            room -= len(entry) + 1
+    return ",".join(kept)
+
+
+def _parent(contexts: list[SpanContext], current: otel_context.Context | None = None) -> Any:
     """Returns the context with the parent of a new span. That is the current span, or the one that
     created the message if there is only one message."""
-    current = otel_context.get_current()
+    if current is None:
+        current = otel_context.get_current()
     if trace.get_current_span(current).get_span_context().is_valid or len(contexts) != 1:
         return current
     return trace.set_span_in_context(trace.NonRecordingSpan(contexts[0]), current)

@@ -16,7 +16,8 @@ def tracing(provider: TracerProvider | None = None) -> Tracing | None:
     the process, if any. A process that has not loaded OpenTelemetry has not configured one."""
     if provider is None:
         trace = sys.modules.get("opentelemetry.trace")
-        if trace is None:
+        # Another thread may be in the middle of importing it.
+        if trace is None or not hasattr(trace, "get_tracer_provider"):
             return None
         provider = trace.get_tracer_provider()
         if isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):

@@ -109,7 +109,8 @@ async def test_a_message_is_traced_from_its_producer_through_a_retry_to_its_ackn
                     async with message:
                         if message.payload == b"quiet":
                             assert message.headers["traceparent"].endswith("-00")
-                            assert not trace.get_current_span().get_span_context().is_valid
+                            inherited = trace.get_current_span().get_span_context()
+                            assert inherited.is_valid and not inherited.trace_flags.sampled
                             continue
                         attempts.append(message.attempt)
                         assert (

@@ -16,7 +16,8 @@ BEGINNING = b'{"time":"2030-01-31T08:00:00.000Z","shard":3,"sequence":7,"tenant"
 def test_a_line_has_all_that_is_known_of_its_message_and_no_defaults():
     plain = {"enqueue_unix_ms": T0, "sequence": 7, "id": "", "headers": {}, "route": ""}
     plain |= {"deliver_unix_ms": 0, "payload": b"{}"}
-    full = plain | {"id": "m", "headers": {"a": "b"}, "route": "r", "deliver_unix_ms": T0 + 1}
+    full = plain | {"id": "m", "route": "r", "deliver_unix_ms": T0 + 1}
+    full["headers"] = {"a": "b", "spillway-baggage": "user=ada"}  # Baggage is not archived.
 
     def lines(lane, *messages):
         messages = [SimpleNamespace(**message) for message in messages]

@@ -18,6 +18,7 @@ from spillway.dispatcher.http.clean_message import CleanMessage
 from spillway.dispatcher.http.headers import JSON, REPLAY, encode
 from spillway.dispatcher.mapping.parts import Mapped
 from spillway.dispatcher.ports import Action, Item, Message, Outcome, Run
+from spillway.system.telemetry.baggage import without_baggage
 
 JSON_LINES = "application/x-ndjson"
 NOT_JSON = Outcome(Action.REJECT, reason="the payload is not JSON, so it cannot be part of a batch")
@@ -153,7 +154,7 @@ def _envelope(run: Run, message: Message, key: str, payload: bytes, first: bool)
         "lane": run.lane,
         "sequence": str(message.sequence),
         "attempt": message.attempt,
-        "headers": dict(message.headers),
+        "headers": without_baggage(message.headers),
         "data": msgspec.Raw(payload),
     }
     if first and run.gap is not None:

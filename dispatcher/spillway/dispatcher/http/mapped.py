@@ -50,6 +50,7 @@ from spillway.dispatcher.ports import (
     Outcome,
     Run,
 )
+from spillway.system.telemetry.baggage import without_baggage
 
 TURN_SECONDS: Final = 0.0005  # how long a bundle is mapped before it yields to the event loop
 BUNDLE_SECONDS: Final = 1.0  # after this time, the rest of a bundle is released
@@ -192,7 +193,7 @@ class TenantMapping:
                 "shard": run.shard,
                 "sequence": message.sequence,
                 "attempt": message.attempt,
-                "headers": dict(message.headers) if self.steps.reads_headers else {},
+                "headers": without_baggage(message.headers) if self.steps.reads_headers else {},
             }
             if self.steps.reads_replay:
                 headers = message.headers

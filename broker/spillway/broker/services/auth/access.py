@@ -42,6 +42,7 @@ from spillway.broker.services.auth.customer_limits import (
     manages_as_customer,
     resends_as_customer,
 )
+from spillway.broker.services.auth.hidden_baggage import hiding_baggage
 from spillway.broker.services.auth.quotas import Quotas, enter_quota
 from spillway.broker.services.auth.rules import SERVICES, Rule, rule_of
 from spillway.broker.services.rpc.intercept import intercept
@@ -252,6 +253,8 @@ class AuthorizationGuard:
         # sent.
         if rule.by_tenant:
             handler = for_own_tenants(handler, rule.action or ADMIN)
+        if not rule.traffic:
+            handler = hiding_baggage(handler, method)
 
         @asynccontextmanager
         async def guard(request: Any, context: Any) -> AsyncIterator[Any]:

@@ -40,6 +40,7 @@ from spillway.broker.runtime.requests.calls import RECORD_BYTES, Call, RecordBat
 from spillway.broker.runtime.requests.lease_frames import LENGTHS
 from spillway.broker.services.auth.origins import Origins
 from spillway.broker.services.traffic.record_checks import (
+    baggage_bytes,
     check_message,
     check_names,
     headers_bytes,
@@ -184,7 +185,7 @@ class Sorter:
         if record.lane and self._is_bulk(i, record.lane):
             queue = in_bulk_lane(queue)
 
-        if len(body) > rule.bytes_max:
+        if len(body) > rule.bytes_max and self._counted(i, len(body)) > rule.bytes_max:
             raise RequestError(
                 f"records[{i}].message",
                 f"has {len(body)} bytes; {destination!r} accepts at most {rule.bytes_max} "
@@ -271,6 +272,10 @@ class Sorter:
         # `is_test_event` would miss a record that repeats its message, with PRODUCER_HEADER only in
         # the first. The parsed message merges both, but only the last one is stored.
         return TEST_HEADER in self._request.records[i].message.headers
+
+    def _counted(self, i: int, size: int) -> int:
+        """Returns the part of a message's `size` that counts towards `message_bytes_max`."""
+        return size - baggage_bytes(self._request.records[i].message)
 
     def _check_http_headers(self, i: int, destination: str) -> None:
         size = headers_bytes(self._request.records[i].message)
@@ -515,7 +520,7 @@ class Sorter:
 
     def _check_size(self, i: int, source: str, target: str, size: int, policy: Policy) -> None:
         self._check_http_headers(i, target)
-        if 0 < policy.message_bytes_max < size:
+        if 0 < policy.message_bytes_max < self._counted(i, size):
             raise RequestError(
                 f"records[{i}].message",
                 f"has {size} bytes; {named(target)}, a target of the route {source!r}, accepts at "

@@ -18,11 +18,13 @@ from spillway.broker.services.rpc.fields import check_destination, check_name, d
 from spillway.contract.limits import (
     DELAY_MS_MAX,
     HEADERS_BYTES_MAX,
+    HTTP_HEADERS_BYTES_MAX,
     NAME_BYTES_MAX,
     TTL_MS_MAX,
 )
 from spillway.peer.v1.queue_view_pb2 import ProduceRecordView
 from spillway.primitives.varint import varint
+from spillway.system.telemetry.baggage import BAGGAGE
 from spillway.v1.message_pb2 import (
     Message,
 )
@@ -91,6 +93,15 @@ def check_message(message: Message, i: int, payload_max: int, body: bytes) -> No
 def headers_bytes(message: Message) -> int:
     """Returns the size of all names and values."""
     return sum(len(name.encode()) + len(value.encode()) for name, value in message.headers.items())
+
+
+def baggage_bytes(message: Message) -> int:
+    """Returns how many of a message's bytes do not count towards `message_bytes_max`. A client adds
+    baggage without knowing that limit. More than any client adds does count."""
+    baggage = message.headers.get(BAGGAGE)
+    if baggage is None:
+        return 0
+    return min(Message(headers={BAGGAGE: baggage}).ByteSize(), HTTP_HEADERS_BYTES_MAX)
 
 
 def _parses_in_a_lease(body: bytes) -> bool:
