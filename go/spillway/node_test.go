@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"go.opentelemetry.io/otel/baggage"
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"go.opentelemetry.io/otel/sdk/trace/tracetest"
 	"google.golang.org/grpc"
@@ -350,6 +351,23 @@ func TestCallsFindANodeThatWorks(t *testing.T) {
 	if Field(err) != "destination.name" {
 		t.Fatal(Field(err), err)
 	}
+}
+
+func TestTheBaggageThatFitsGoesWithATraceThatIsNotSampled(t *testing.T) {
+	s := newScene(t, "", func(c *Config) {
+		c.TracerProvider = sdktrace.NewTracerProvider(sdktrace.WithSampler(sdktrace.NeverSample()))
+	})
+	sent, err := baggage.Parse("large=" + strings.Repeat("x", 3000) + ",user=J%C3%BCrgen")
+	must(t, err)
+	_, err = s.producer.Send(baggage.ContextWithBaggage(t.Context(), sent),
+		Record{Destination: t.Name(), Headers: map[string]string{"own": strings.Repeat("x", 6000)}})
+	must(t, err)
+	s.consume(1, ConsumerConfig{}, func(ctx context.Context, m *Message) error {
+		if got := baggage.FromContext(ctx); got.Len() != 1 || got.Member("user").Value() != "Jürgen" || m.Headers["baggage"] != "" {
+			t.Error(got)
+		}
+		return nil
+	})
 }
 
 func TestATraceGoesFromTheCallerToTheHandler(t *testing.T) {

@@ -3,9 +3,12 @@ package spillway
 import (
 	"context"
 	"maps"
+	"slices"
 	"strconv"
+	"strings"
 
 	"go.opentelemetry.io/otel/attribute"
+	"go.opentelemetry.io/otel/baggage"
 	"go.opentelemetry.io/otel/codes"
 	"go.opentelemetry.io/otel/propagation"
 	"go.opentelemetry.io/otel/trace"
@@ -13,6 +16,12 @@ import (
 
 // Spans have the names and attributes of the Python client's. Nodes and dispatchers read only W3C headers.
 var w3c propagation.TraceContext
+
+const (
+	// Baggage often has the ids of users. Dispatchers would pass a header called "baggage" on to receivers.
+	baggageHeader       = "spillway-baggage"
+	httpHeadersBytesMax = 8 << 10 // an HTTP destination refuses a message with more
+)
 
 func newTracer(provider trace.TracerProvider) trace.Tracer {
 	return provider.Tracer("spillway", trace.WithSchemaURL("https://opentelemetry.io/schemas/1.38.0"))
@@ -30,11 +39,34 @@ func (c *Client) traceSend(ctx context.Context, r *Record) (trace.Span, map[stri
 	headers := make(map[string]string, len(r.Headers)+1)
 	maps.Copy(headers, r.Headers)
 	w3c.Inject(ctx, propagation.MapCarrier(headers))
+	addBaggage(ctx, headers)
 	if !span.IsRecording() {
 		return nil, headers
 	}
 	describe(span, "send", r.Destination, r.Tenant, r.ID, r.Payload)
 	return span, headers
+}
+
+// addBaggage adds those entries of the context's baggage that fit beside a record's headers, at any destination.
+func addBaggage(ctx context.Context, headers map[string]string) {
+	members := baggage.FromContext(ctx).Members()
+	if _, own := headers[baggageHeader]; own || len(members) == 0 {
+		return
+	}
+	room := httpHeadersBytesMax - len(baggageHeader)
+	for name, value := range headers {
+		room -= len(name) + len(value)
+	}
+	slices.SortFunc(members, func(a, b baggage.Member) int { return strings.Compare(a.Key(), b.Key()) })
+	var kept []string
+	for _, member := range members {
+		if entry := member.String(); entry != "" && len(entry) <= room {
+			kept, room = append(kept, entry), room-len(entry)-1
+		}
+	}
+	if kept != nil {
+		headers[baggageHeader] = strings.Join(kept, ",")
+	}
 }
 
 // traceProcess continues the trace of a message. The span is nil unless it is sampled.
@@ -43,6 +75,9 @@ func (c *Client) traceProcess(ctx context.Context, m *Message) (context.Context,
 		return ctx, nil
 	}
 	ctx = w3c.Extract(ctx, propagation.MapCarrier(m.Headers))
+	if text := m.Headers[baggageHeader]; text != "" {
+		ctx = propagation.Baggage{}.Extract(ctx, propagation.MapCarrier{"baggage": text})
+	}
 	ctx, span := c.tracer.Start(ctx, "process "+m.Destination, trace.WithSpanKind(trace.SpanKindConsumer),
 		trace.WithLinks(trace.LinkFromContext(ctx)))
 	if !span.IsRecording() {
