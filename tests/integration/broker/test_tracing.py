@@ -172,7 +172,10 @@ async def test_many_records_are_traced_one_by_one(
     nodes = cluster(3, flags=["--otlp-endpoint", receiver.endpoint])
     async with Client(nodes.addresses, tracer_provider=provider) as client:
         await client.wait_ready(SECONDS_MAX)
-        async with client.producer() as producer, client.consumer("d") as consumer:
+        async with (
+            client.producer() as producer,
+            client.consumer("d", credit_messages=256) as consumer,
+        ):
             with provider.get_tracer("test").start_as_current_span("request") as request:
                 await producer.send_many([Record("d", b"x", "t", str(i)) for i in range(20)])
                 trace_id = f"{request.get_span_context().trace_id:032x}"
@@ -310,7 +313,10 @@ async def test_the_broker_begins_traces_if_it_is_told_to(
     nodes = cluster(flags=["--otlp-endpoint", receiver.endpoint, "--trace-sample-ratio", "1"])
     async with Client(nodes.addresses) as client:
         await client.wait_ready(SECONDS_MAX)
-        async with client.producer() as producer, client.consumer("d") as consumer:
+        async with (
+            client.producer() as producer,
+            client.consumer("d", credit_messages=256) as consumer,
+        ):
             await producer.send("d", b"no", headers={"traceparent": f"00-{1:032x}-{1:016x}-00"})
             await producer.send_many([Record("d", b"x", "t", str(i)) for i in range(5)])
             got = 0
@@ -365,7 +371,7 @@ async def test_threads_have_their_traces(
                 provider.get_tracer("test").start_as_current_span("request") as request,
             ):
                 producer.send("d", b"x", tenant="t", key="k")
-            with client.consumer("d") as consumer:
+            with client.consumer("d", credit_messages=256) as consumer:
                 message = consumer.next_message(SECONDS_MAX)
                 assert message is not None
                 with message:

@@ -289,7 +289,9 @@ async def _stale_acknowledgement(stage: ClusterStage) -> None:
 async def _lost_lease(stage: ClusterStage) -> None:
     """A consumer closes just when a connection has broken, with a lease in it."""
     async with _client() as client:
-        async with client.consumer("a", lease_seconds=stage.leaver.LEASE_SECONDS) as consumer:
+        async with client.consumer(
+            "a", credit_messages=9, lease_seconds=stage.leaver.LEASE_SECONDS
+        ) as consumer:
             await stage.until(lambda: consumer.state is ConsumerState.CONSUMING)
             with stage.unheard("n1", SCRIPT):
                 await stage.send("a")

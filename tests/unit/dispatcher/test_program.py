@@ -129,6 +129,7 @@ async def test_consume() -> None:
                 "run_messages_max": 1,
                 "lease_seconds": 40.0,
                 "endpoints": True,
+                "isolates": False,
             },
         ),
         "closed",
