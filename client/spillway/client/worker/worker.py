@@ -16,6 +16,7 @@ from typing import Any
 from spillway.client.client import Client
 from spillway.client.consumer.consumer import LEASE_TOTAL_SECONDS, Consumer
 from spillway.client.errors import InvalidArgument, SpillwayError, check_seconds, texts, wrong_type
+from spillway.client.net import greenlets
 from spillway.client.programs.servers import event_loop, serve_probes
 from spillway.client.worker.tasks import run_in_tasks
 from spillway.client.worker.threads import UNWIND_SECONDS, Threads
@@ -95,6 +96,11 @@ class Worker:
         """Works as `run` in the running event loop, and leaves signals to the caller. It outlasts
         outages of the cluster. Raises InvalidArgument or PermissionDenied if the options or the
         token are refused, and SpillwayError if jobs had to be given back after `drain_timeout`."""
+        if greenlets.is_patched():
+            raise SpillwayError(
+                "a worker cannot run in a process that gevent has patched; for many jobs at "
+                "once, raise its concurrency, or use an async handler"
+            )
         async with AsyncExitStack() as stack:
             await serve_probes(stack, "probe_listen", self._probe_listen, self.unready)
             client = await stack.enter_async_context(self._client)
