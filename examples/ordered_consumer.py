@@ -7,9 +7,8 @@ import argparse
 import asyncio
 import collections
 
-from spillway.client import Client, LeasedMessage, Record
+from spillway.client import Client, LeasedMessage, Record, Retry, Worker
 
-WORKERS = 8
 KEYS, EACH = 20, 25
 
 
@@ -17,46 +16,28 @@ async def main(address: str) -> None:
     """Sends numbered events of twenty users, then handles them. Some fail the first time."""
     seen: dict[str, list[int]] = collections.defaultdict(list)
     failed: set[str] = set()
-    done = asyncio.Event()
 
     async def handle(message: LeasedMessage) -> None:
-        """Does the work. After an exception, the message comes again, and its queue waits for
-        it."""
+        """Does the work. After `Retry` or any other exception, the message comes again, and its
+        queue waits for it."""
         number = int(message.payload)
         if number % 7 == 3 and message.id not in failed:
             failed.add(message.id)
-            raise ConnectionError("the database is away for a moment")
+            print(f"{message.key}: event {number} failed, and will be tried again")
+            raise Retry(reason="the database is away for a moment")
         seen[message.key].append(number)
         if sum(map(len, seen.values())) == KEYS * EACH:
-            done.set()
+            worker.drain()
 
-    async with Client(address) as client:
-        async with client.producer() as producer:
-            await producer.send_many(
-                Record("example-ordered", b"%d" % n, "acme", f"user-{k}", id=f"{k}-{n}")
-                for n in range(EACH)
-                for k in range(KEYS)
-            )
+    async with Client(address) as client, client.producer() as producer:
+        await producer.send_many(
+            Record("example-ordered", b"%d" % n, "acme", f"user-{k}", id=f"{k}-{n}")
+            for n in range(EACH)
+            for k in range(KEYS)
+        )
 
-        async with client.consumer("example-ordered") as consumer:
-
-            async def work() -> None:
-                async for message in consumer:
-                    try:
-                        # Acknowledges at the end of the block, and retries after an exception.
-                        async with message:
-                            await handle(message)
-                    except ConnectionError as error:
-                        print(
-                            f"{message.key}: event {message.payload.decode()} failed ({error}), "
-                            "will be tried again"
-                        )
-
-            workers = [asyncio.ensure_future(work()) for _ in range(WORKERS)]
-            await done.wait()
-            for worker in workers:
-                worker.cancel()
-            await asyncio.gather(*workers, return_exceptions=True)
+    worker = Worker("example-ordered", handle, concurrency=8, client=Client(address))
+    await worker.serve()
 
     assert all(numbers == list(range(EACH)) for numbers in seen.values())
     print(

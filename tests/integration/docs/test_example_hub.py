@@ -55,10 +55,8 @@ def test_the_quickstart_is_short_and_installs_as_the_readme_does():
         for command in commands(block.text)
     ]
     assert len(typed) <= 8 and len(PAGE.read_text().split()) <= 900
-    assert (
-        f"{typed[0].removesuffix(' segment-analytics-python')}\n{typed[1]}\n"
-        in (ROOT / "README.md").read_text()
-    )
+    readme = (ROOT / "README.md").read_text()
+    assert typed[0].removesuffix(" segment-analytics-python") in readme and typed[1] in readme
 
 
 @contextmanager

@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -59,25 +60,35 @@ def test_curl_and_python_send_and_consume_and_the_console_ends_with_the_node(tmp
                 {"errors": []},
             )
             assert server.stats("jobs")["acked_total"] == "1"
-            check_python_program(server, f"127.0.0.1:{port}")
+            check_python_program(server, f"127.0.0.1:{port}", tmp_path)
         finally:
             node.kill()
     block_until(lambda: not server.answers("/livez"))
 
 
-def check_python_program(server: Server, address: str) -> None:
-    """Checks that the README's program prints what the README shows, and acknowledges it."""
-    program, output = (
-        block.text for block in blocks(ROOT / "README.md") if block.language in ("python", "text")
+def check_python_program(server: Server, address: str, directory: Path) -> None:
+    """Checks that the README's worker prints what the README shows, and acknowledges it."""
+    readme = ROOT / "README.md"
+    sender, tasks, output = (
+        one.text for one in blocks(readme) if one.language in ("python", "text")
     )
-    argv = [sys.executable, "-u", "-c", program.replace("127.0.0.1:7070", address)]
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True) as process:
+    environment = os.environ | {"SPILLWAY_ADDRESS": address, "PYTHONUNBUFFERED": "1"}
+    subprocess.run([sys.executable, "-c", sender], env=environment, check=True, timeout=60)
+    (directory / "tasks.py").write_text(tasks)
+    _, *arguments = re.search(r"`(spillway work .*?)`", readme.read_text())[1].split()
+    with subprocess.Popen(
+        [Path(sys.executable).with_name("spillway"), *arguments],
+        cwd=directory,
+        env=environment,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as process:
         try:
             for line in output.splitlines():
                 assert process.stdout.readline() == f"{line}\n"
             block_until(lambda: server.stats("orders")["acked_total"] == "2")
         finally:
-            process.kill()  # it consumes until it is interrupted
+            process.kill()
 
 
 @pytest.mark.slow
