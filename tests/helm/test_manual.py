@@ -66,16 +66,18 @@ def rendered(values: Values) -> list[Object]:
     return render({"allowInsecure": False, **values})
 
 
-def pages_with(word: str) -> list[object]:
-    """Returns the pages that have a word, as parameters of a test."""
-    return [
-        pytest.param(page, id=str(page.relative_to(ROOT)))
-        for page in PAGES
-        if word in page.read_text()
-    ]
+def name_of(page: Path) -> str:
+    """Returns the id of a page's test."""
+    return str(page.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("page", pages_with("helm/spillway "))
+def test_the_pages_with_commands_are_found() -> None:
+    """A page whose commands the search missed would pass without being rendered."""
+    found = {page.name for page in PAGES if any(commands(page))}
+    assert found >= {"README.md", "deployment.md", "helm-programs.md", "helm.md", "upgrade.md"}
+
+
+@pytest.mark.parametrize("page", [page for page in PAGES if any(commands(page))], ids=name_of)
 def test_every_command_renders_with_the_readers_image_and_guard(page: Path) -> None:
     """The chart accepts each command. None but the trial loses the image or the rollout guard of
     the installation, which a restore would otherwise replace with the defaults."""
@@ -97,7 +99,7 @@ def test_every_command_renders_with_the_readers_image_and_guard(page: Path) -> N
             assert "ValidatingAdmissionPolicy" in kinds(objects), command
 
 
-@pytest.mark.parametrize("page", [page for page in PAGES if fragments(page)], ids=lambda p: p.name)
+@pytest.mark.parametrize("page", [page for page in PAGES if fragments(page)], ids=name_of)
 def test_the_values_of_a_page_fit_the_installation(page: Path) -> None:
     values = production()
     for fragment in fragments(page):
