@@ -60,6 +60,8 @@ class Slots:
         self._offer = offer
         self._deliveries: set[Delivery] = set()
         self._is_draining = False
+        # Until its first job, the consumer would lease enough for a handler that collects batches.
+        consumer._consumer.handout.prefetch.batches = False
         for _ in range(count):
             threading.Thread(target=self._fill, name="spillway slot", daemon=True).start()
 
