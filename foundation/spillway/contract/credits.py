@@ -53,6 +53,9 @@ HINTS_FROM = 5
 # After this many gifts out of turn, one follows in turn. A node with ever new tenants would
 # otherwise starve the others.
 JUMPS_MAX = 3
+# An urgent node keeps its credit this much longer. A busy one would otherwise lose the credit before
+# it has got round to using it.
+URGENT_DWELL_SECONDS = 0.05
 SPARE_FACTOR = 4  # from this many messages of credit per node on, an idle node keeps one
 
 
@@ -422,7 +425,7 @@ class CreditSplitter[Node]:
             # A node that has plenty can wait until a request to it is worth its cost.
             if amount and (account.messages * 2 <= share or amount * 4 >= share):
                 account.messages += amount
-                account.active_at = now
+                account.active_at = now + (URGENT_DWELL_SECONDS if account.urgent else 0)
                 account.urgent = False
                 self._turn += 1
                 account.turn = self._turn
@@ -442,7 +445,8 @@ class CreditSplitter[Node]:
         ):
             if amount and (account.bytes * 2 <= share or amount * 4 >= share):
                 if account.bytes <= 0:
-                    account.active_at = now  # only now can it use its messages of credit
+                    # Only now can it use its messages of credit.
+                    account.active_at = max(account.active_at, now)
                 account.bytes += amount
                 self._turn += 1
                 account.bytes_turn = self._turn

@@ -63,10 +63,10 @@ def test_a_quiet_tenant_waits_for_two_jobs_at_most(nodes, handlers, seconds, key
         await world.send_backlog()
         world.start_workers()
         await world.until(lambda: world.finished)
-        for number in range(6):
+        for number in range(12):
             await asyncio.sleep(world.rnd.uniform(0, seconds))
             sent_at, name = world.loop.now, f"quiet {number}"
-            await send(world, name, seconds, "quiet")
+            await send(world, name, 1.02 * seconds, "quiet")  # Each puts it a little ahead.
             await world.until(lambda name=name: name in world.finished)
             assert world.began[name][0] - sent_at < 2 * seconds + 0.25
         assert len(world.finished) < world.work.jobs

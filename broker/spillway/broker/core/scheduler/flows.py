@@ -592,6 +592,7 @@ class ConsumerGroup:
         "spare",
         "taken",
         "urged",
+        "urged_ms",
         "usual_ms",
         "variance",
         "virtual",
@@ -626,7 +627,9 @@ class ConsumerGroup:
         self.taken = 0  # credit that leases use
         # The last tenant that got work when it had none, until it gets a lease; see `credit_hints`.
         self.newcomer: Tenant | None = None
-        self.urged = False  # whether its consumers were asked for credit since its last lease
+        self.urged = False  # whether its consumers were asked for credit, and have given none yet
+        # When they were first asked for this newcomer (ms); -1 once it has been repaid for its wait.
+        self.urged_ms = 0
 
         self.heap: list[tuple[float, int, Destination]] = []  # (start tag, order, destination)
         self.queued: set[Destination] = set()  # destinations in the heap

@@ -64,7 +64,7 @@ queue that came last, of a tenant that has not failed.
 
 from __future__ import annotations
 
-from heapq import heappop, heappush, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 from math import sqrt
 from typing import Final
 
@@ -281,6 +281,19 @@ class Scheduler(Demands):
             consumer.expired.discard(pick.queue)
             if not consumer.expired and now_ms >= consumer.silent_until:
                 consumer.expired = None
+
+    def repay_wait(self, tenant: Tenant, waited_ms: int) -> None:
+        """Moves a tenant ahead by its share of a time in which this process had no credit.
+
+        The consumers have served the other tenants from other processes meanwhile, which the tags
+        here do not show. A tenant that is ahead by one short lease would otherwise wait for two.
+        """
+        destination = tenant.destination
+        if tenant.start > destination.virtual:
+            tenant.start = max(destination.virtual, tenant.start - waited_ms / destination.weights)
+            heap = destination.heap
+            heap[:] = [(one.start if one is tenant else tag, at, one) for tag, at, one in heap]
+            heapify(heap)
 
     def redirect(self, pick: Pick, consumer: Consumer) -> bool:
         """Gives a pick to another consumer of its group, if that has credit. Returns whether it
@@ -506,7 +519,7 @@ class Scheduler(Demands):
         pick.credit = credit
 
         consumer.leased += 1
-        consumer.offered = group.urged = False
+        consumer.offered = False
         if group.newcomer is tenant:
             group.newcomer = None
         consumer.messages -= credit
