@@ -53,8 +53,8 @@ HINTS_FROM = 5
 # After this many gifts out of turn, one follows in turn. A node with ever new tenants would
 # otherwise starve the others.
 JUMPS_MAX = 3
-# An urgent node keeps its credit this much longer. A busy one would otherwise lose the credit before
-# it has got round to using it.
+# An urgent node keeps its credit this much longer. A busy one would otherwise lose the credit
+# before it has got round to using it.
 URGENT_DWELL_SECONDS = 0.05
 SPARE_FACTOR = 4  # from this many messages of credit per node on, an idle node keeps one
 

@@ -628,7 +628,7 @@ class ConsumerGroup:
         # The last tenant that got work when it had none, until it gets a lease; see `credit_hints`.
         self.newcomer: Tenant | None = None
         self.urged = False  # whether its consumers were asked for credit, and have given none yet
-        # When they were first asked for this newcomer (ms); -1 once it has been repaid for its wait.
+        # When they were first asked for this newcomer (ms); -1 once its wait has been repaid.
         self.urged_ms = 0
 
         self.heap: list[tuple[float, int, Destination]] = []  # (start tag, order, destination)
