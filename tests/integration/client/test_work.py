@@ -68,3 +68,30 @@ def test_a_handler_that_does_not_exist_ends_all_processes(tmp_path):
     done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=60)
     assert done.returncode == 2 and "No module named 'taks'" in done.stderr
     assert "Traceback" not in done.stderr
+
+
+MISBEHAVING = """
+import asyncio, logging.config, multiprocessing, os, signal, time, warnings
+
+logging.config.dictConfig({"version": 1})
+warnings.simplefilter("ignore")
+
+async def handle(message):
+    if message.attempt == 1:
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            pool.apply(os.getpid)
+            pool.apply_async(time.sleep, [600])
+        raise ValueError("the pool has ended")
+    os.kill(os.getpid(), signal.SIGTERM)
+    await asyncio.to_thread(time.sleep, 600)
+"""
+
+
+def test_a_handlers_logging_children_and_threads_do_not_disable_the_worker(cluster, tmp_path):
+    address = cluster(1).addresses[0]
+    (tmp_path / "tasks.py").write_text(MISBEHAVING)
+    with Client(address) as client, client.producer() as producer:
+        producer.send("jobs", b"", timeout=None)
+    argv = [SPILLWAY, "work", "tasks:handle", "-d", "jobs", "-a", address, "--drain-timeout", "0"]
+    done = subprocess.run(argv, cwd=tmp_path, capture_output=True, text=True, timeout=90)
+    assert "the pool has ended" in done.stderr and "given back" in done.stderr

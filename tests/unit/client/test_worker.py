@@ -139,3 +139,9 @@ async def test_a_handler_that_only_returns_a_coroutine_acknowledges_nothing():
 def test_a_wrong_option_is_named(wrong):
     with pytest.raises(InvalidArgument, match=next(iter(wrong))):
         Worker("d", print, **wrong)
+
+
+@pytest.mark.parametrize("handler", [threading.Thread, lambda: None, lambda one, two: None, "f"])
+def test_what_could_not_handle_a_job_is_refused(handler):
+    with pytest.raises(InvalidArgument, match="handler"):
+        Worker("d", handler)

@@ -734,7 +734,11 @@ class Consumer:
             async with asyncio.timeout(self._close_timeout):
                 await self._settler.drained()
         except TimeoutError:
-            log.warning("%r closed with %d settlements unconfirmed", self, self._settler.unfinished)
+            log.warning(
+                "consumer %r closed with %d settlements unconfirmed; those messages may come again",
+                self.name,
+                self._settler.unfinished,
+            )
         except (Exception, asyncio.CancelledError) as error:
             # The cleanup below is not in a `finally`, which would also run for the GeneratorExit of
             # a garbage-collected coroutine. Awaiting anything at that point is an error.

@@ -7,7 +7,6 @@ their arguments. Only the consumer behind it is replaced, by one that notes the 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import time
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
@@ -16,6 +15,7 @@ from typing import Any, Literal
 
 from spillway.client import leases, outcomes
 from spillway.client.errors import InvalidArgument, wrong_type
+from spillway.client.handlers import check_result, is_async
 from spillway.client.held_leases import LEASE_SECONDS
 from spillway.client.model import BulkRecord, Record
 from spillway.client.sync.leases import LeasedMessage
@@ -90,7 +90,7 @@ def run_handler(handler: Callable[[Any], object], message: LeasedMessage | Recor
     """Calls a plain or `async` handler as a `Worker` does, and returns the message's outcome. An
     exception of the handler does not leave this call, but is the outcome's `error`. In an `async`
     test, use `run_handler_async` for an `async` handler."""
-    if _is_async(handler):
+    if is_async(handler):
         return asyncio.run(run_handler_async(handler, message))
     job = _unused(message)
     result: object = None
@@ -100,14 +100,7 @@ def run_handler(handler: Callable[[Any], object], message: LeasedMessage | Recor
         except BaseException as error:
             job.error = error
             raise
-    if inspect.iscoroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-        if inspect.iscoroutine(result):
-            result.close()
-        raise InvalidArgument(
-            "handler",
-            f"it returned a {type(result).__name__}, which a worker would not run; declare it, and "
-            "each decorator around it, with `async def`, and do not use `yield`",
-        )
+    check_result(result)
     return job.handled()
 
 
@@ -115,7 +108,7 @@ async def run_handler_async(
     handler: Callable[[Any], Any], message: LeasedMessage | Record
 ) -> Handled:
     """Works as `run_handler`, in the running event loop. A plain handler gets a thread."""
-    if not _is_async(handler):
+    if not is_async(handler):
         return await asyncio.to_thread(run_handler, handler, message)
     job = _unused(message)
     with suppress(SystemExit):
@@ -126,12 +119,6 @@ async def run_handler_async(
                 job.error = error
                 raise
     return job.handled()
-
-
-def _is_async(handler: Any) -> bool:
-    if not callable(handler):
-        raise wrong_type("handler", handler, "a function that takes a message")
-    return inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(handler.__call__)
 
 
 def _unused(message: object) -> _Message:

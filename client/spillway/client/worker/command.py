@@ -14,10 +14,12 @@ from typing import Any
 
 from spillway.client.consumer.consumer import LEASE_TOTAL_SECONDS
 from spillway.client.errors import InvalidArgument, PermissionDenied, SpillwayError
+from spillway.client.files.policy_file import parse_duration
 from spillway.client.programs import connecting
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
 from spillway.client.programs.monitoring import add_log_arguments, configure_logs
+from spillway.client.programs.running import option_type
 from spillway.client.programs.servers import LIVE, READY
 from spillway.client.worker.jobs import name_job
 from spillway.client.worker.processes import Report, Supervisor, keep_reporting
@@ -37,6 +39,7 @@ def parser() -> argparse.ArgumentParser:
         ),
     )
     add = made.add_argument
+    seconds = option_type(partial(parse_duration, in_seconds=True))
     add(
         "handler",
         metavar="MODULE:HANDLER",
@@ -66,21 +69,21 @@ def parser() -> argparse.ArgumentParser:
     )
     add(
         "--time-limit",
-        metavar="SECONDS",
-        type=float,
+        metavar="DURATION",
+        type=seconds,
         default=LEASE_TOTAL_SECONDS,
-        help="interrupt a job after this long, and count a failed attempt (default: %(default)g)",
+        help="interrupt a job after this long, and count a failed attempt (default: 1h)",
     )
     add(
         "--drain-timeout",
-        metavar="SECONDS",
-        type=float,
+        metavar="DURATION",
+        type=seconds,
         help="after SIGTERM, give back the jobs that still run after this long (default: wait)",
     )
     add(
         "--lease",
-        metavar="SECONDS",
-        type=float,
+        metavar="DURATION",
+        type=seconds,
         help="how long the jobs of a crashed worker wait (default: the policy's lease_seconds)",
     )
     add("--name", default="", help="name shown to operators (default: the host's name)")
@@ -113,13 +116,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _work(options: argparse.Namespace, report: Report | None) -> int:
     """Runs one worker in this process. With a `report`, it is one of several."""
-    configure_logs(options)
-    for log_handler in logging.getLogger().handlers:
-        log_handler.addFilter(name_job)
     try:
+        handler = _import(options.handler)
+        configure_logs(options)  # This does nothing if the module has set up its own logging.
+        for log_handler in logging.getLogger().handlers:
+            log_handler.addFilter(name_job)
         worker = Worker(
             options.destination,
-            _import(options.handler),
+            handler,
             concurrency=options.concurrency,
             time_limit=options.time_limit,
             drain_timeout=options.drain_timeout,

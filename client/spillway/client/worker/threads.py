@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import inspect
 import threading
 import time
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from contextlib import suppress
 
 from spillway.client.consumer import consumer as aio
 from spillway.client.errors import InvalidArgument, SpillwayError
+from spillway.client.handlers import check_result
 from spillway.client.outcomes import Release
 from spillway.client.sync.consumer import Consumer
 from spillway.client.sync.leases import LeasedMessage
@@ -80,8 +80,11 @@ class _Thread(threading.Thread):
             return error
         except BaseException as error:
             return aborted(error).with_traceback(error.__traceback__)
-        if result is not None and _has_not_run(result):
-            self._pool.refuse(result)
+        try:
+            if result is not None:
+                check_result(result)
+        except InvalidArgument as error:
+            self._pool.fail(error)
             return Release()
         return None
 
@@ -144,7 +147,7 @@ class Threads:
         message.fail_in_loop(too_late(self.time_limit))
         self._stuck = [thread, *filter(threading.Thread.is_alive, self._stuck)]
         if len(self._stuck) >= STUCK_MAX:
-            self._fail(
+            self.fail(
                 SpillwayError(
                     f"{STUCK_MAX} handlers are stuck in calls that outlast their time limit, so "
                     "the worker ends; give those calls a timeout"
@@ -154,36 +157,20 @@ class Threads:
         self._working.add(successor := _Thread(self))
         successor.start()
 
-    def _fail(self, error: BaseException) -> None:
+    def fail(self, error: BaseException) -> None:
+        """Ends the worker with an error, once the running jobs have ended."""
         self._failure = self._failure or error
         self.consumer.drain()
-
-    def refuse(self, result: object) -> None:
-        """Ends the worker, because its handler has returned its work instead of doing it. For
-        threads."""
-        if inspect.iscoroutine(result):
-            result.close()
-        self._fail(
-            InvalidArgument(
-                "handler",
-                f"it returned a {type(result).__name__}, which nothing would run; declare it, and "
-                "each decorator around it, with `async def`, and do not use `yield`",
-            )
-        )
 
     def ended(self, thread: _Thread, failure: BaseException | None) -> None:
         """Notes that a thread has ended. For threads."""
 
         def note() -> None:
             if failure is not None:
-                self._fail(failure)
+                self.fail(failure)
             self._working.discard(thread)
             if not self._working:
                 self._all_ended.set()
 
         with suppress(RuntimeError):  # The worker has not waited for it, and its loop is closed.
             self._loop.call_soon_threadsafe(note)
-
-
-def _has_not_run(result: object) -> bool:
-    return inspect.iscoroutine(result) or inspect.isgenerator(result) or inspect.isasyncgen(result)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import math
 import signal
@@ -16,8 +15,10 @@ from typing import Any
 from spillway.client.client import Client
 from spillway.client.consumer.consumer import LEASE_TOTAL_SECONDS, Consumer
 from spillway.client.errors import InvalidArgument, SpillwayError, check_seconds, texts, wrong_type
+from spillway.client.handlers import is_async
 from spillway.client.net import greenlets
 from spillway.client.programs.servers import event_loop, serve_probes
+from spillway.client.worker.set_up import DaemonThreads, restore_signals_in_children
 from spillway.client.worker.tasks import run_in_tasks
 from spillway.client.worker.threads import UNWIND_SECONDS, Threads
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
@@ -58,7 +59,8 @@ class Worker:
         credit_messages: int | None = None,
         lease_seconds: float | None = None,
     ) -> None:
-        _check(handler, concurrency, time_limit, drain_timeout, client)
+        self._is_async = is_async(handler)
+        _check(concurrency, time_limit, drain_timeout, client)
         self._destinations = texts("destinations", destinations)
         self._handler: Any = handler
         self._concurrency = concurrency
@@ -85,7 +87,9 @@ class Worker:
         with asyncio.Runner(loop_factory=event_loop) as runner:
             loop = runner.get_loop()
             drain_grpc_wakeups(loop)
+            loop.set_default_executor(DaemonThreads())
             if threading.current_thread() is threading.main_thread():
+                restore_signals_in_children()
                 loop.add_signal_handler(signal.SIGTERM, self.drain)
                 loop.add_signal_handler(signal.SIGINT, self._interrupt)
             tasks = [loop.create_task(one) for one in beside]
@@ -101,6 +105,9 @@ class Worker:
                 "a worker cannot run in a process that gevent has patched; for many jobs at "
                 "once, raise its concurrency, or use an async handler"
             )
+        # By default, `dictConfig` and so Django switch off every logger that exists, and failures
+        # would go unnoticed.
+        log.disabled = logging.getLogger("spillway.client").disabled = False
         async with AsyncExitStack() as stack:
             await serve_probes(stack, "probe_listen", self._probe_listen, self.unready)
             client = await stack.enter_async_context(self._client)
@@ -133,7 +140,7 @@ class Worker:
 
     async def _work(self, consumer: Consumer) -> None:
         handler = self._handler
-        if inspect.iscoroutinefunction(handler) or inspect.iscoroutinefunction(handler.__call__):
+        if self._is_async:
             await run_in_tasks(consumer, handler, self._concurrency, self._time_limit)
         else:
             await Threads(consumer, handler, self._concurrency, self._time_limit).run()
@@ -170,14 +177,8 @@ class Worker:
 
 
 def _check(
-    handler: object,
-    concurrency: int,
-    time_limit: float,
-    drain_timeout: float | None,
-    client: object,
+    concurrency: int, time_limit: float, drain_timeout: float | None, client: object
 ) -> None:
-    if not callable(handler):
-        raise wrong_type("handler", handler, "a function that takes a message")
     if client is not None and not isinstance(client, Client):
         raise wrong_type("client", client, "spillway.client.Client, also for a plain handler")
     if not isinstance(concurrency, int) or isinstance(concurrency, bool):
