@@ -62,13 +62,14 @@ type consumer struct {
 	fatal              error
 
 	// The following decide the credit; see prefetch.go.
-	credit      struct{ messages, bytes int64 } // that the stream has left; negative if a delivery has overdrawn it
-	replanning  chan struct{}
-	pace        pace
-	processes   int  // of the cluster
-	idleTicks   int  // in a row, at which a handler was idle
-	mayWithdraw bool // once in each tick
-	yields      bool // a node wants leases for idle consumers, and no handler has become free since
+	credit       struct{ messages, bytes int64 } // that the stream has left; negative if a delivery has overdrawn it
+	replanning   chan struct{}
+	pace         pace
+	processes    int  // of the cluster
+	idleTicks    int  // in a row, at which a handler was idle
+	starvedTicks int  // in a row, in which all were
+	mayWithdraw  bool // once in each tick
+	yields       bool // a node wants leases for idle consumers, and no handler has become free since
 
 	suspect      *run // see suspect.go
 	suspectReady bool // a handler may take it

@@ -21,6 +21,9 @@ const (
 	hintsFrom = 5
 	// After this many ticks without a delivery for an idle handler, the load counts as light.
 	lightTicks = 2
+	// The pace is kept for this many ticks without any work. If a round trip takes longer than aheadTime, as to a busy or
+	// distant cluster, it would otherwise be forgotten before each delivery, and the credit could never grow.
+	starvedTicksMax = 20
 )
 
 // pace has the messages that took at most aheadTime, in the present tick and the two before it.
@@ -132,11 +135,16 @@ func (c *consumer) replan() {
 
 // keepPace lets a tick pass, and gives back what handlers will not begin soon because they have slowed down.
 func (c *consumer) keepPace(now time.Time) {
-	c.pace.advance()
 	for r := range c.held {
 		r.cut = r.cut || r.running() && now.Sub(r.takenAt) > runTime
 	}
 	l := c.load()
+	if c.starvedTicks++; l.idle < c.Concurrency || c.pace[0].count > 0 {
+		c.starvedTicks = 0
+	}
+	if c.starvedTicks == 0 || c.starvedTicks > starvedTicksMax {
+		c.pace.advance()
+	}
 	if c.idleTicks = min(c.idleTicks+1, lightTicks); l.idle == 0 {
 		c.idleTicks = 0
 	}

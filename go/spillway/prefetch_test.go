@@ -114,6 +114,8 @@ func TestTheCreditFollowsThePace(t *testing.T) {
 	if credit := d.expect(32); credit.RunMessagesMax != 10 {
 		t.Fatal(credit)
 	}
+	d.ticks(starvedTicksMax) // the next delivery may be on its way
+	d.expect(32)
 	d.ticks(3)
 	d.expect(2)
 }
@@ -122,7 +124,7 @@ func TestCreditIsWithdrawnOnlyWhenItIsTwiceTooMuch(t *testing.T) {
 	d := drive(t, ConsumerConfig{Concurrency: 4})
 	d.handled(4, time.Millisecond)
 	d.expect(8)
-	d.ticks(3)
+	d.ticks(starvedTicksMax + 3)
 	if credit := d.expect(8); credit != nil {
 		t.Fatal(credit)
 	}
