@@ -46,6 +46,7 @@ from spillway.broker.core.entry import (
 from spillway.broker.core.message import BY_SEQUENCE, Message
 from spillway.broker.core.outbox import OutboxRecord, encode_outbox_record
 from spillway.broker.core.queue_names import OUTBOX
+from spillway.contract.reasons import before_response
 
 OK, ALREADY, STALE, NOT_FIRST = 1, 2, 3, 4
 NO_OPTION = Option(0, 0, b"", 0)
@@ -72,6 +73,7 @@ class NaiveQueue:
     attempts: int = 0
     not_before: int = 0
     quarantine: str | None = None  # why the head is held
+    failure: tuple[int, int, str, int] | None = None  # the head's last: when, how, why, since when
     expiries: int = 0  # since it was last held
     # Dropped since a message behind all of them was finished.
     missing: set[int] = field(default_factory=set)
@@ -97,7 +99,7 @@ class NaiveQueue:
         )
         self.missing.add(head.sequence)
         self.attempts = self.not_before = 0
-        self.quarantine = None
+        self.quarantine = self.failure = None
         return head
 
 
@@ -177,6 +179,7 @@ class NaiveShard:
         # Those of the present entry's purges that stand for an erasure.
         self.erased: set[bytes] = set()
         self.version = 0
+        self.stores_failures = False
         self.accounts_since = 0  # index of the first entry of version 5
         self.early: set[bytes] = set()  # queues with long names that had messages then
 
@@ -201,6 +204,7 @@ class NaiveShard:
             )
         base = sequence = (index + self.ahead) << 20
         notes = notes_of(entry)
+        self.stores_failures = notes.stores_failures
         for holding, last in notes.expansions:
             for one in [one for one in self.held if one[0] == holding and one[1] <= last]:
                 self.held.remove(one)
@@ -233,6 +237,7 @@ class NaiveShard:
                 else:
                     queue.attempts += 1
                     queue.not_before = expire.not_before_ms
+                    self._note_failure(queue, EXPIRED, expire.reason, queue.attempts)
                 self._end(lease, EXPIRED, out)
         for gate in entry.breakers:
             self._gate(gate.subject, gate.until_ms, gate.step, out)
@@ -505,6 +510,9 @@ class NaiveShard:
             if outcome in (RETRY, THROTTLED, DOWN, REJECT, DISCARD):
                 self._count(lease.queue, "failed")
                 queue.quarantine = None
+                self._note_failure(
+                    queue, outcome, settle.reason, queue.attempts + (outcome == RETRY)
+                )
             if outcome == HOLD:
                 queue.quarantine, queue.not_before = settle.reason, argument
                 queue.expiries = 0
@@ -540,12 +548,17 @@ class NaiveShard:
             return position <= ended_at
         return ended_by != RELEASE
 
+    def _note_failure(self, queue: NaiveQueue, outcome: int, reason: str, attempts: int) -> None:
+        since = queue.failure[3] if queue.failure and attempts > 1 else self.wall
+        failure = self.wall, outcome, before_response(reason[:256]), since
+        queue.failure = failure if self.stores_failures else None
+
     @staticmethod
     def _finish(queue: NaiveQueue, count: int) -> None:
         last = queue.left[count - 1].sequence
         del queue.left[:count]
         queue.attempts = queue.not_before = 0
-        queue.quarantine = None
+        queue.quarantine = queue.failure = None
         if last > queue.between[1]:
             queue.missing.clear()
 
@@ -555,7 +568,7 @@ class NaiveShard:
         self.excused.update(m.sequence for m in queue.left[:count])
         del queue.left[:count]
         queue.attempts = queue.not_before = 0
-        queue.quarantine = None
+        queue.quarantine = queue.failure = None
         self._count(name, "discarded", count)
         self._count_drop(name, reason, count)
 
@@ -657,7 +670,7 @@ class NaiveShard:
         )
         if queue.left[0].sequence == message.sequence:
             queue.attempts = queue.not_before = 0
-            queue.quarantine = None
+            queue.quarantine = queue.failure = None
         if message.sequence in queue.missing:
             queue.missing.remove(message.sequence)
             back.setdefault(name, set()).add(message.sequence)
@@ -682,7 +695,7 @@ class NaiveShard:
     def _tidy(self, queue: NaiveQueue) -> None:
         if not queue.left:  # an empty queue keeps neither attempts nor a gap
             queue.attempts, queue.not_before = 0, 0
-            queue.quarantine = None
+            queue.quarantine = queue.failure = None
             queue.missing.clear()
 
     def _gate(self, subject: bytes, until: int, step: int, out: Outcome) -> None:

@@ -205,6 +205,9 @@ class World:
             elif self.expires and b % 2:
                 attempts = {self.expires[0].token: 3 * (c % 2)}
                 entry.notes = Notes([], [], [], expiry_attempts=attempts)
+            if (self.settles or self.expires) and b % 4:
+                entry.notes = entry.notes or Notes([], [], [])
+                entry.notes.stores_failures = True
         elif self.heads:
             entry = HeadsEntry(VERSION_OF_HEADS, *msgspec.structs.astuple(entry)[1:], self.heads)
         self._clear()
@@ -680,6 +683,7 @@ class World:
                 queue.not_before,
                 queue.gap(),
             )
+            assert (state.failure and msgspec.structs.astuple(state.failure)) == queue.failure
             lease = queue.lease
             assert (
                 state.token,

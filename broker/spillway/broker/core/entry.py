@@ -319,6 +319,8 @@ class Notes(Operation):
     evicted: list[int] = []
     # By token, for how many attempts an expiry counts, if that is not one.
     expiry_attempts: dict[int, Count] = {}
+    # Whether the failures of this entry's settlements and expiries are stored with their queues.
+    stores_failures: bool = False
 
 
 class Enqueue(msgspec.Struct, array_like=True, gc=False, forbid_unknown_fields=True):

@@ -10,7 +10,7 @@ from __future__ import annotations
 from spillway.broker.core.message import Gap, Message
 from spillway.broker.core.meter import Meter
 from spillway.broker.core.queue_names import DestinationName, QueueName, Subject, is_holding
-from spillway.broker.core.row_values import Quarantine
+from spillway.broker.core.row_values import Failure, Quarantine
 
 
 class TenantCounters:
@@ -139,6 +139,7 @@ class Queue:
         "counters",
         "deadline",
         "dirty",
+        "failure",
         "floor",
         "front",
         "gap",
@@ -175,6 +176,9 @@ class Queue:
         self.persisted = 0  # messages up to this sequence have rows
 
         self.attempts = 0  # how often the head has failed
+        # Its last failure, without a receiver's response, which may quote an erased user. The rest
+        # goes with the head, and so with any erasure of this queue's user.
+        self.failure: Failure | None = None
         self.not_before = 0  # ms since 1970, before which the head may not be leased
         # Set from a settlement with HOLD until the head leaves or really fails. So it stays while
         # the head is offered again.

@@ -64,6 +64,27 @@ class QuarantinedRow(QueueRow):
     quarantine_ended_ms: Time = 0
 
 
+class Failure(
+    msgspec.Struct, array_like=True, frozen=True, order=True, gc=False, forbid_unknown_fields=True
+):
+    """One failed delivery."""
+
+    at_ms: Time
+    outcome: Count  # one of core.outcomes with `is_failure`
+    reason: str  # the consumer's words; may be empty
+    since_ms: Time  # when its message failed first
+
+
+FAILED_VERSION = 3
+
+
+class FailedRow(QuarantinedRow):
+    """The row of a queue whose head has failed, from feature level 9 on."""
+
+    version: Annotated[int, msgspec.Meta(ge=FAILED_VERSION, le=FAILED_VERSION)]
+    failure: Failure | None = None
+
+
 class StatsRow(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     """Counters of a destination in a shard. `queues`, `messages`, `dead` and `size` say what is
     there, and the others are running totals; see `queue.Counters`."""

@@ -95,7 +95,13 @@ from spillway.broker.core.queue_names import (
     join_subject,
     prefix_of,
 )
-from spillway.broker.core.row_values import EVICTED_VERSION, QUARANTINED_VERSION, Quarantine
+from spillway.broker.core.row_values import (
+    EVICTED_VERSION,
+    FAILED_VERSION,
+    QUARANTINED_VERSION,
+    Failure,
+    Quarantine,
+)
 from spillway.broker.core.row_values import VERSION as VERSION
 from spillway.broker.core.row_values import AccountRow as AccountRow
 from spillway.broker.core.row_values import AttemptsRow as AttemptsRow
@@ -108,6 +114,7 @@ from spillway.broker.core.row_values import CountsJournalRow as CountsJournalRow
 from spillway.broker.core.row_values import DeadRow as DeadRow
 from spillway.broker.core.row_values import DueIdsRow as DueIdsRow
 from spillway.broker.core.row_values import EvictedStatsRow as EvictedStatsRow
+from spillway.broker.core.row_values import FailedRow as FailedRow
 from spillway.broker.core.row_values import HealthRow as HealthRow
 from spillway.broker.core.row_values import MeteringRow as MeteringRow
 from spillway.broker.core.row_values import PlacedRow as PlacedRow
@@ -240,6 +247,7 @@ _decoders: dict[type, Callable[[bytes], Any]] = {
     for kind in (
         QueueRow,
         QuarantinedRow,
+        FailedRow,
         StatsRow,
         EvictedStatsRow,
         TenantRow,
@@ -305,8 +313,11 @@ def decode_queue_row(value: bytes) -> QueueRow:
     try:
         return _decode_queue(value)
     except (msgspec.DecodeError, UnicodeDecodeError) as e:
-        if version_of(value) == QUARANTINED_VERSION:
+        version = version_of(value)
+        if version == QUARANTINED_VERSION:
             return decode_row(QuarantinedRow, value)
+        if version == FAILED_VERSION:
+            return decode_row(FailedRow, value)
         raise _decoding_error(QueueRow, value, e) from e
 
 
@@ -319,6 +330,13 @@ def with_quarantine(
         version=QUARANTINED_VERSION, quarantine=quarantine, quarantine_ended_ms=quarantine_ended_ms
     )
     return QuarantinedRow(**fields)
+
+
+def with_failure(row: QueueRow, failure: Failure) -> FailedRow:
+    """Returns the row of a queue whose head has failed."""
+    fields = msgspec.structs.asdict(row)
+    fields.update(version=FAILED_VERSION, failure=failure)
+    return FailedRow(**fields)
 
 
 def decode_stats(value: bytes) -> StatsRow:
@@ -340,6 +358,8 @@ def _decoding_error(kind: type, value: bytes, error: Exception) -> CorruptEntry:
     newest = _SETTINGS_VERSION if kind is TenantSettings else VERSION
     if kind is QuarantinedRow:
         newest = QUARANTINED_VERSION
+    elif kind is FailedRow:
+        newest = FAILED_VERSION
     elif kind is EvictedStatsRow:
         newest = EVICTED_VERSION
     if version is not None and not VERSION <= version <= newest:

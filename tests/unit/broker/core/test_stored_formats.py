@@ -35,6 +35,8 @@ KINDS = """
 # For each stored array: the shortest one that can be read, and the defaults that follow it.
 SHAPES = {
     row_values.QueueRow: ([1, 1, 1, 1, 1, 1], [0, 0, 0, 0, "", None, None, 0]),
+    row_values.Failure: ([1, 1, "s", 1], []),
+    row_values.FailedRow: ([3, 1, 1, 1, 1, 1], [0, 0, 0, 0, "", None, None, 0, None, 0, None]),
     row_values.QuarantinedRow: ([2, 1, 1, 1, 1, 1], [0, 0, 0, 0, "", None, None, 0, None, 0]),
     row_values.StatsRow: ([1, 1, 1, 1, 1, 1, 1, 1, 1], [None, 0, 0, 0, 0, 0, 0]),
     row_values.EvictedStatsRow: ([2, 1, 1, 1, 1, 1, 1, 1, 1], [None, 0, 0, 0, 0, 0, 0, 0]),
@@ -112,6 +114,8 @@ SHAPES = {
             [],
             [],
             [],
+            {},
+            False,
         ],
     ),
     entry.Enqueue: (["s", 1, [], []], [None, None, None, 0]),
@@ -272,11 +276,17 @@ def test_the_types_of_a_violation_are_stored_behind_its_rule_only_together(types
     assert stored.split_types() == (kind, *(types if all(types) else ("", "")))
 
 
+@pytest.mark.parametrize(("version", "why"), [(3, "FailedRow .* not decode"), (4, "newer version")])
+def test_a_queues_row_is_told_from_one_of_a_newer_version(version, why):
+    with pytest.raises(CorruptEntry, match=why):
+        rows.decode_queue_row(encode([version]))
+
+
 def test_damage_is_refused_with_words_that_say_what_is_wrong():
     enqueue = ["", 0, [b"q"], [b""], None, None]
     refusals = [
         (rows.decode_queue_row, encode([1])),
-        (rows.decode_queue_row, encode([3])),
+        (lambda value: rows.decode_row(rows.QueueRow, value), encode([3])),
         (rows.decode_queue_row, encode([2])),
         (rows.decode_settings, encode([3, None])),
         (rows.decode_settings, encode([5])),

@@ -1,10 +1,10 @@
 """Remembers what failed last in a destination, a tenant and a queue, so that diagnoses can say why.
 
 Every replica notes failures while it applies the log, so a new leader knows them, too. They are
-kept in memory only, and their number is bounded. After a restart of all replicas they are forgotten
-until something fails again. So they may differ between replicas, and applying an entry must not
-depend on them. Leaders do use them: for some backoffs, and to judge whether a failed request
-reached its receiver.
+kept in memory, and their number is bounded. After a restart, only the failures of messages that
+still wait come back, from the rows of their queues. So what is known may differ between replicas,
+and applying an entry must not depend on it. Leaders do use it: for some backoffs, and to judge
+whether a failed request reached its receiver.
 """
 
 from __future__ import annotations
@@ -19,21 +19,13 @@ from spillway.broker.core.queue_names import (
     destination_of,
     tenant_subject_of,
 )
+from spillway.broker.core.row_values import Failure as Failure
 from spillway.contract.reasons import without_answer
 from spillway.primitives.bounded_map import BoundedMap
 
 REASON_CHARACTERS_MAX = 256  # longer reasons are cut
 # How many of each a shard remembers. What failed longest ago is forgotten first.
 DESTINATIONS_MAX, TENANTS_MAX, QUEUES_MAX = 16_384, 1024, 1024
-
-
-class Failure(msgspec.Struct, frozen=True, order=True, gc=False):
-    """One failed delivery."""
-
-    at_ms: int
-    outcome: int  # one of core.outcomes with `is_failure`
-    reason: str  # the consumer's words; may be empty
-    since_ms: int  # when its message failed first
 
 
 class Failures:
@@ -67,6 +59,15 @@ class Failures:
             self._known, (destination_of(queue), tenant_subject_of(queue), queue), strict=True
         ):
             known.put(subject, (queue, failure))
+
+    def recall(self, queue: QueueName, failure: Failure) -> None:
+        """Adds the failure that is stored with a queue, wherever none as recent is known."""
+        for known, subject in zip(
+            self._known, (destination_of(queue), tenant_subject_of(queue), queue), strict=True
+        ):
+            found = known.get(subject)
+            if found is None or found[1].at_ms < failure.at_ms:
+                known.put(subject, (queue, failure))
 
     def forget(self, applies_to: Callable[[QueueName], bool]) -> None:
         """Forgets the failures of some queues, also where they are the last ones of their tenant or

@@ -62,6 +62,7 @@ class Effects:
         "sequences",
         "settled",
         "skipped",
+        "stores_failures",
         "trimmed",
         "version",
         "wall_ms",
@@ -77,6 +78,7 @@ class Effects:
         # which goes back when its clock is corrected. The shard's clock stands still then, until
         # the time of day has caught up.
         self.wall_ms = 0
+        self.stores_failures = False  # see `entry.Notes`
 
         self.base = 0  # sequence of the entry's first message
         # Per Enqueue: how many of its first records were stored before, or -1 if it was refused

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from spillway.broker.core import rows
 from spillway.broker.core.bounds import check_queue
+from spillway.broker.core.diagnosis.last_failures import Failures
 from spillway.broker.core.errors import CorruptEntry
 from spillway.broker.core.message import Message
 from spillway.broker.core.queue import Queue
@@ -43,8 +44,9 @@ class OldestMessage(NamedTuple):
 class Heads:
     """Reads queues as they are now, be they in memory or in the store."""
 
-    def __init__(self, queues: Queues) -> None:
+    def __init__(self, queues: Queues, failures: Failures) -> None:
         self._queues = queues
+        self._failures = failures
 
     def load(self, view: View) -> None:
         """Reads these rows from now on."""
@@ -62,7 +64,7 @@ class Heads:
         Entries may be applied between two steps: they report queues that become ready meanwhile.
 
         A queue that is left out here is not delivered in this term. `failed` only fills the
-        leader's lists of stuck queues.
+        leader's lists of stuck queues. Stored failures are recalled before it is called.
         """
         queues = self._queues.memory
         in_memory = [
@@ -71,6 +73,7 @@ class Heads:
             if not loaded.token and not loaded.granting
         ]
         for loaded in list(queues.values()):
+            self._recall_failure(loaded)
             if loaded.attempts or loaded.quarantine:
                 failed(loaded.key, loaded.quarantine)
         reported = set(queues)
@@ -86,6 +89,9 @@ class Heads:
             if queue is None:
                 row = rows.decode_queue_row(value)
                 check_queue(name)
+                if isinstance(row, rows.FailedRow):
+                    # The scan's row may be older than an erasure, so the queue is read again.
+                    self._recall_failure(self._queues.peek(name))
                 if isinstance(row, rows.QuarantinedRow) and row.quarantine is not None:
                     failed(name, row.quarantine)
                 elif row.attempts:
@@ -93,10 +99,15 @@ class Heads:
                 if not row.token:
                     yield name, row.not_before
                 continue
+            self._recall_failure(queue)
             if queue.attempts or queue.quarantine:
                 failed(name, queue.quarantine)
             if not queue.token and not queue.granting:
                 yield name, queue.not_before
+
+    def _recall_failure(self, queue: Queue | None) -> None:
+        if queue is not None and queue.failure is not None:
+            self._failures.recall(queue.key, queue.failure)
 
     def queue_names(self, prefix: bytes, start: bytes, limit: int) -> list[QueueName]:
         """Returns up to `limit` names of queues that begin with `prefix`, from `start` on,

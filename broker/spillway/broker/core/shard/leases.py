@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from spillway.broker.core import drops, rows
 from spillway.broker.core.bounds import check_time
 from spillway.broker.core.diagnosis.history import History
-from spillway.broker.core.diagnosis.last_failures import Failures
+from spillway.broker.core.diagnosis.last_failures import REASON_CHARACTERS_MAX, Failure, Failures
 from spillway.broker.core.entry import (
     ACK,
     DISCARD,
@@ -44,7 +44,7 @@ from spillway.broker.core.shard.queues import Queues
 from spillway.broker.core.shard.retained import RetainedMessages
 from spillway.broker.core.view import View
 from spillway.contract.ids import ARCHIVER_PREFIX
-from spillway.contract.reasons import is_for_key
+from spillway.contract.reasons import before_response, is_for_key
 
 # A consumer repeats a settlement whose response was lost. For this many recent leases it then hears
 # "already settled", and for older ones "stale".
@@ -341,13 +341,8 @@ class Leases:
             queue.quarantine = None
             # This is not only for diagnosis. The leader reads from it whether the receiver was
             # tried at all, and for how long a key has been failing, which may set its backoff.
-            self._failures.note(
-                queue.key,
-                failures if rules.is_attempt else queue.attempts,
-                effects.wall_ms,
-                outcome,
-                settle.reason,
-            )
+            attempts = failures if rules.is_attempt else queue.attempts
+            self._note_failure(queue, attempts, outcome, settle.reason, rules.fate, effects)
             effects.counted.append((queue.tenant.subject, FAILED, 1))
             if rules.fate == KEEP:
                 self._log.add(queue.key, settle.sequence, records.FAILED, failures, settle.reason)
@@ -413,8 +408,25 @@ class Leases:
         else:
             self._drop_head(queue, expire.fate, expire.reason, effects)
 
-        self._failures.note(queue.key, queue.attempts, effects.wall_ms, EXPIRED, expire.reason)
+        self._note_failure(queue, queue.attempts, EXPIRED, expire.reason, expire.fate, effects)
         effects.counted.append((queue.tenant.subject, FAILED, 1))
+
+    def _note_failure(
+        self, queue: Queue, attempts: int, outcome: int, reason: str, fate: int, effects: Effects
+    ) -> None:
+        """Notes a failure in memory. If the message stays, also stores it with the queue."""
+        now, before = effects.wall_ms, queue.failure
+        if before is not None:
+            # Otherwise a replica that has restarted would take this for the first failure.
+            self._failures.recall(queue.key, before)
+        self._failures.note(queue.key, attempts, now, outcome, reason)
+
+        queue.failure = None
+        if fate == KEEP and effects.stores_failures:
+            # This must not come from `_failures`, in which replicas differ.
+            since = before.since_ms if before is not None and attempts > 1 else now
+            reason = before_response(reason[:REASON_CHARACTERS_MAX])
+            queue.failure = Failure(now, outcome, reason, since)
 
     def _drop_head(self, queue: Queue, fate: int, reason: str, effects: Effects) -> None:
         """Makes a dead letter of the first message that is left, or discards it. It leaves the

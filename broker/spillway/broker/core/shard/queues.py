@@ -121,6 +121,8 @@ class Queues:
                 items.append(tuple(queue.quarantine))
             if queue.quarantine_ended_ms:
                 items.append(queue.quarantine_ended_ms)
+            if (failure := queue.failure) is not None:
+                items.append((failure.at_ms, failure.outcome, failure.reason, failure.since_ms))
             for message in self.messages(queue):
                 times = (message.enqueue_ms, message.deliver_ms, message.expire_ms)
                 items.append((message.sequence, times, crc32(message.body)))
@@ -224,6 +226,8 @@ class Queues:
         if isinstance(row, rows.QuarantinedRow):
             queue.quarantine = row.quarantine
             queue.quarantine_ended_ms = row.quarantine_ended_ms
+            if isinstance(row, rows.FailedRow):
+                queue.failure = row.failure
         queue.token = queue.lease_row = row.token
         queue.lease_size = row.lease_size
         queue.lease_acked = row.lease_acked
@@ -419,6 +423,7 @@ class Queues:
         if queue.floor != old_head_sequence:
             queue.attempts = queue.not_before = 0
             queue.quarantine = None
+            queue.failure = None
 
         # `persisted` is one boundary, and cannot say that an early message lacks a row while later
         # ones have theirs. So `_revived` lists these messages for the next checkpoint.
@@ -472,6 +477,7 @@ class Queues:
         queue.floor = sequence + 1
         queue.attempts = queue.not_before = queue.head_ms = 0
         queue.quarantine = None
+        queue.failure = None
         # A gap is over once a message behind it is gone. A redriven one may come before it.
         if queue.gap is not None and queue.gap.last < sequence:
             queue.gap = None
@@ -503,6 +509,7 @@ class Queues:
             queue.not_before = min(TIME_MS_MAX, effects.now_ms + PURGING_MS)
             queue.attempts = 0
             queue.quarantine = None
+            queue.failure = None
             queue.gap = None
             self.head_changed(queue, effects)
         else:
@@ -662,6 +669,8 @@ class Queues:
         )
         if queue.quarantine is not None or queue.quarantine_ended_ms:
             row = rows.with_quarantine(row, queue.quarantine, queue.quarantine_ended_ms)
+        if queue.failure is not None:
+            row = rows.with_failure(row, queue.failure)
         puts.append((rows.QUEUE + name, rows.encode_row(row)))
         queue.stored = True
         queue.dirty = False

@@ -162,7 +162,7 @@ class Shard:
             self._tally,
         )
         self._maintenance = Maintenance(self._queues, self._leases, self._dead_letters, self.log)
-        self._heads = Heads(self._queues)
+        self._heads = Heads(self._queues, self.failures)
 
         # Everything that has rows. Parts are loaded, saved, digested and erased in this order.
         self.parts: list[StoredPart] = [
@@ -356,6 +356,7 @@ class Shard:
         notes = entry.notes if isinstance(entry, HeadsEntry) else None
         if notes is not None:
             # These notes come first, because they say how to treat the entry's messages.
+            effects.stores_failures = notes.stores_failures
             if notes.uid_tag:
                 # From this sequence on, uids have a tag that tells them from those of other
                 # clusters. The leader proposes one with its records until the shard has it.

@@ -17,6 +17,7 @@ from typing import Final
 from spillway.broker.core import entry as e
 from spillway.broker.core import features
 from spillway.broker.core.admission import prices
+from spillway.broker.core.outcomes import OUTCOMES
 from spillway.broker.core.queue import Queue
 from spillway.broker.core.queue_names import (
     DestinationName,
@@ -470,6 +471,8 @@ class Leader:
         proposal = Proposal(e.HeadsEntry(e.VERSION, self._context.now_ms()))
         for source in self._sources:
             source.fill(proposal)
+        if _has_failure(proposal.entry) and self._context.feature(features.STORED_FAILURES):
+            proposal.notes().stores_failures = True
         self.in_flight = proposal
         self._finish(proposal.entry)
         self._proposed_at = self._context.clock.monotonic()
@@ -574,3 +577,11 @@ class Leader:
         since_ms, acked_then = self._acked_samples[0]
         acked_since = max(0, counters.acked - acked_then.get(destination, 0))
         return acked_since * 1000 / max(1000, self._context.now_ms() - since_ms)
+
+
+def _has_failure(entry: e.HeadsEntry) -> bool:
+    """Returns whether an entry ends a lease with a failure or by its expiry."""
+    for settle in entry.settles:
+        if settle.outcome != e.ACK and OUTCOMES[settle.outcome].is_failure:
+            return True
+    return bool(entry.expires)
