@@ -26,6 +26,9 @@ STEP_SECONDS = AHEAD_SECONDS / 2  # how often the consumer calls `step` while it
 RUN_SECONDS = 1.5 * AHEAD_SECONDS
 # However quick the handlers are, a consumer holds no more than this, or two messages for each loop.
 MESSAGES_MAX = 256
+# The pace is kept for this long while handlers wait. If a round trip takes longer than AHEAD_SECONDS,
+# as to a distant cluster, it would otherwise be forgotten before each delivery.
+KEPT_SECONDS = 1.0
 FIRST_RUN_MESSAGES = 64  # the default of a policy
 
 
@@ -38,6 +41,7 @@ class Pace:
         self._counts = [0, 0, 0]
         self._seconds = [0.0, 0.0, 0.0]
         self._step_ends = 0.0
+        self._kept_until = 0.0
 
     def began(self, handler: int, now: float) -> None:
         """Notes that a handler has got a job."""
@@ -51,6 +55,12 @@ class Pace:
         if seconds <= AHEAD_SECONDS:
             self._counts[0] += 1
             self._seconds[0] += seconds
+            self._kept_until = now + KEPT_SECONDS
+
+    def keep(self, now: float) -> None:
+        """Prolongs a step in which no job has ended, because none had come."""
+        if not self._counts[0] and now < self._kept_until:
+            self._step_ends = now + 2 * STEP_SECONDS
 
     def advance(self, now: float) -> None:
         """Forgets what is too old."""
@@ -108,6 +118,8 @@ class Prefetch:
 
     def step(self, now: float) -> None:
         """Lets time pass."""
+        if self.waiting:
+            self.pace.keep(now)
         self.pace.advance(now)
         self._idle_steps = min(self._idle_steps + 1, 2) if self.waiting or self.polled else 0
 

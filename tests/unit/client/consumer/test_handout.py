@@ -127,6 +127,20 @@ def test_a_consumer_prefetches_a_tenth_of_a_second_of_work(seconds, ahead):
     assert (prefetch.wanted(0, 1), prefetch.excess(7), prefetch.run_messages_max) == (0, 7, 1)
 
 
+def test_the_credit_grows_although_the_cluster_is_far_away():
+    prefetch, now = Prefetch(None, 0), 0.0
+    prefetch.batches, prefetch.waiting = False, 1
+    for _ in range(8):
+        now = work(prefetch, 0.0001, prefetch.wanted(0, 30), now)
+        for _ in range(6):  # A round trip takes 300 ms.
+            prefetch.step(now := now + 0.05)
+    assert prefetch.wanted(0, 30) > 50
+
+    for _ in range(20):
+        prefetch.step(now := now + 0.05)
+    assert prefetch.wanted(0, 30) == 1
+
+
 def test_an_idle_consumer_has_credit_at_every_node_of_a_small_cluster():
     prefetch = Prefetch(None, 0)
     prefetch.batches, prefetch.waiting = False, 1
