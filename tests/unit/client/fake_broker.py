@@ -458,6 +458,8 @@ class FakeNode(queue_rpc.QueueServiceServicer, cluster_rpc.ClusterServiceService
                 stream.bytes += request.credit.bytes
                 stream.messages_low = min(stream.messages_low, stream.messages)
                 await cluster_.pump()
+            if stream in self.streams:  # Like a node, it grants nothing after its last frame.
+                self.streams.remove(stream)
             stream.out.put_nowait(None)
 
         reader = asyncio.create_task(read())
