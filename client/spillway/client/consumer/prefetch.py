@@ -26,7 +26,7 @@ STEP_SECONDS = AHEAD_SECONDS / 2  # how often the consumer calls `step` while it
 RUN_SECONDS = 1.5 * AHEAD_SECONDS
 # However quick the handlers are, a consumer holds no more than this, or two messages for each loop.
 MESSAGES_MAX = 256
-# The pace is kept for this long while handlers wait. If a round trip takes longer than AHEAD_SECONDS,
+# The pace is kept this long while handlers wait. If a round trip takes longer than AHEAD_SECONDS,
 # as to a distant cluster, it would otherwise be forgotten before each delivery.
 KEPT_SECONDS = 1.0
 FIRST_RUN_MESSAGES = 64  # the default of a policy
