@@ -153,6 +153,7 @@ class Tenant(FlowAccount):
         "merged_messages",
         "name",
         "needs_larger_part",
+        "paid_ms",
         "permits",
         "pickup",
         "prepaid",
@@ -180,6 +181,8 @@ class Tenant(FlowAccount):
         # would be nearly free, and it would get more than its share.
         self.duration_ms = destination.usual_ms
         self.queued = False  # is in destination.heap
+        # By this time, one busy handler has given the others as much as the tenant is ahead.
+        self.paid_ms = 0.0
         self.breaker = PASSING
         self.prober: Pick | None = None  # the breaker's probe, while it is out
         # The end of its stop (ms), FOR_EVER for a pause, or 0 without a stop.
@@ -592,7 +595,6 @@ class ConsumerGroup:
         "spare",
         "taken",
         "urged",
-        "urged_ms",
         "usual_ms",
         "variance",
         "virtual",
@@ -628,8 +630,6 @@ class ConsumerGroup:
         # The last tenant that got work when it had none, until it gets a lease; see `credit_hints`.
         self.newcomer: Tenant | None = None
         self.urged = False  # whether its consumers were asked for credit, and have given none yet
-        # When they were first asked for this newcomer (ms); -1 once its wait has been repaid.
-        self.urged_ms = 0
 
         self.heap: list[tuple[float, int, Destination]] = []  # (start tag, order, destination)
         self.queued: set[Destination] = set()  # destinations in the heap

@@ -171,7 +171,7 @@ class FlowIndex:
     def _add(self, tenant: Tenant, queue: QueueName, first: bool) -> None:
         if not tenant.ready and not tenant.leased:
             for group in tenant.destination.groups:
-                group.newcomer, group.urged_ms = tenant, 0
+                group.newcomer = tenant
         # Few tenants use the bulk lane, so the second list is created only when it is needed.
         if is_bulk(queue) and not isinstance(tenant.ready, Lanes):
             tenant.ready = Lanes(tenant.ready)
@@ -330,8 +330,7 @@ class FlowIndex:
         if group is None:
             return
         group.free += messages
-        if messages > 0:
-            consumer.offered, group.urged = True, False
+        consumer.offered |= messages > 0
         if consumer.messages > 0 and consumer.bytes > 0 and not consumer.active:
             consumer.active = True
             group.rotation.append(consumer)

@@ -282,17 +282,21 @@ class Scheduler(Demands):
             if not consumer.expired and now_ms >= consumer.silent_until:
                 consumer.expired = None
 
-    def repay_wait(self, tenant: Tenant, waited_ms: int) -> None:
-        """Moves a tenant ahead by its share of a time in which this process had no credit.
+    def catch_up(self, tenant: Tenant, now_ms: int) -> None:
+        """Lets the time since a tenant's last lease count against its lead.
 
-        The consumers have served the other tenants from other processes meanwhile, which the tags
-        here do not show. A tenant that is ahead by one short lease would otherwise wait for two.
+        While this process had no credit, the consumers have served the other tenants from other
+        processes, which the tags here do not show. The tenant would wait for those leases twice.
         """
         destination = tenant.destination
-        if tenant.start > destination.virtual:
-            tenant.start = max(destination.virtual, tenant.start - waited_ms / destination.weights)
+        others = destination.weights - tenant.weight
+        if others <= 0:
+            return
+        start = destination.virtual + max(0.0, tenant.paid_ms - now_ms) / others
+        if start < tenant.start:
+            tenant.start = start
             heap = destination.heap
-            heap[:] = [(one.start if one is tenant else tag, at, one) for tag, at, one in heap]
+            heap[:] = [(start if one is tenant else tag, at, one) for tag, at, one in heap]
             heapify(heap)
 
     def redirect(self, pick: Pick, consumer: Consumer) -> bool:
@@ -671,6 +675,8 @@ class Scheduler(Demands):
         correction = duration_ms - pick.duration_ms
         tenant.start += correction / tenant.weight
         account.start += correction / destination.weight
+        lead = tenant.start - destination.virtual
+        tenant.paid_ms = now_ms + lead * (destination.weights - tenant.weight)
         tenant.proven = account.proven = True
         tenant.duration_ms += DURATION_GAIN * (duration_ms - tenant.duration_ms)
         account.duration_ms += DURATION_GAIN * (duration_ms - account.duration_ms)

@@ -80,19 +80,17 @@ def _has_work(consumer: Consumer) -> bool:
 class Newcomers:
     """Asks consumers for credit when a tenant without a backlog waits for it."""
 
-    def __init__(self, scheduler: Scheduler, now_ms: Callable[[], int]) -> None:
+    def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        self._now_ms = now_ms
         self._is_timing = False
 
-    def repay(self, now_ms: int) -> None:
-        """Makes up for the wait of each newcomer whose credit has come, once. Call it before the
-        picks of a turn."""
+    def welcome(self, now_ms: int) -> None:
+        """Lets each newcomer catch up whose credit has come. Call it before the picks of a turn."""
         for group in self._scheduler.groups.values():
-            tenant = group.newcomer
-            if group.urged_ms > 0 and group.free > 0 and tenant is not None and tenant.queued:
-                self._scheduler.repay_wait(tenant, max(0, now_ms - group.urged_ms))
-                group.urged_ms = -1
+            if group.urged and group.free > 0:
+                group.urged = False
+                if (tenant := group.newcomer) is not None and tenant.queued and not tenant.leased:
+                    self._scheduler.catch_up(tenant, now_ms)
 
     def watch(self) -> None:
         """Looks again soon if a newcomer is left after the picks of a turn."""
@@ -103,7 +101,7 @@ class Newcomers:
     def _urge(self) -> None:
         self._is_timing = False
         for group in filter(_is_urgent, self._scheduler.groups.values()):
-            group.urged, group.urged_ms = True, group.urged_ms or self._now_ms()
+            group.urged = True
             for consumer in nsmallest(URGED_MAX, group.consumers, key=lambda one: one.session):
                 if isinstance(consumer.sink, LeaseBuffer) and consumer.sink.on_urgent is not None:
                     consumer.sink.on_urgent()

@@ -106,7 +106,7 @@ class Granter:
         self._proposing: dict[int, Leader] = {}
         self.lease_streams = lease_streams
         self.hints = Hints()
-        self._newcomers = Newcomers(scheduler, context.now_ms)
+        self._newcomers = Newcomers(scheduler)
 
         self._policies: dict[DestinationName, Policy] = {}  # those that the scheduler uses
         self.meta_changed = True
@@ -154,7 +154,7 @@ class Granter:
                 shard.predict_successors()
             # Consumers move their credit between processes by these hints.
             self.hints.notify_dry(now)
-            self._newcomers.repay(now)
+            self._newcomers.welcome(now)
             self._make_picks(now)
             if self._picked_tenants:
                 # Without this, a tenant's held messages would wait for the job's next poll,
