@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
+from celery import shared_task
 from kombu import Connection
 from spillway.client import InvalidArgument
 from spillway.client.celery import connecting
@@ -64,6 +65,15 @@ def record(headers=None, **options):
 def test_an_option_comes_before_the_header_of_an_earlier_try():
     made = record({"spillway_tenant": "old", "spillway_key": "old"}, tenant=UUID(int=1), key="")
     assert (made.tenant, made.key) == (str(UUID(int=1)), "id")
+
+
+def test_the_options_in_a_decorator_are_defaults():
+    @shared_task(tenant="acme", key="reports")
+    def report():
+        pass
+
+    made = record({"task": report.name}, key="monthly")
+    assert (made.tenant, made.key) == ("acme", "monthly")
 
 
 def test_a_tenant_must_be_a_name():

@@ -31,11 +31,11 @@ def to_record(queue: str, message: Message) -> Record:
     # Celery passes the options that it does not know as properties.
     properties, headers = dict(message["properties"]), dict(message["headers"])
     task_id = str(headers.get("id") or "")
-    inherited = _inherited(task_id)
+    defaults = _inherited(task_id) | _declared(headers.get("task"))
     for option, header in (("tenant", TENANT), ("key", KEY)):
         value = properties.pop(option, None)
         if value is None:
-            value = headers.get(header, inherited.get(header))
+            value = headers.get(header, defaults.get(header))
         if value is not None:
             headers[header] = _name(option, value)
 
@@ -64,6 +64,14 @@ def _inherited(task_id: str) -> dict[str, str]:
     # Only a replacement or the next step gets the key. Other tasks are meant to run in parallel.
     names = (TENANT, KEY) if task_id in (request.id, next_step) else (TENANT,)
     return {name: request.get(name) for name in names}
+
+
+def _declared(task_name: str | None) -> dict[str, object]:
+    """Returns the headers for the options in a task's decorator, which makes them attributes."""
+    task = current_app.tasks.get(task_name)
+    values = {TENANT: getattr(task, "tenant", None), KEY: getattr(task, "key", None)}
+    # A task's class may have a method of that name.
+    return {name: value for name, value in values.items() if isinstance(value, str | int | UUID)}
 
 
 def _name(option: str, value: object) -> str:
