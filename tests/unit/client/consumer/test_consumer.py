@@ -946,7 +946,7 @@ async def test_what_is_not_begun_is_given_back_for_others() -> None:
     """As many as the node asks for, the newest first; what a handler has stays."""
     async with serving() as (cluster, client):
         await send(client, 5, keys=5)
-        async with client.consumer("d") as consumer:
+        async with client.consumer("d", credit_messages=5) as consumer:
             first = await consumer.next_run(5)
             await until(lambda: len(consumer._held.unstarted) == 4)
             stream = next(iter(consumer._streams.values()))
