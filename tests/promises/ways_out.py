@@ -125,7 +125,8 @@ class Consumers(WayOut):
     """Takes turns among the three calls that lease messages."""
 
     covers = (
-        *("call: Lease", "call: Receive", "call: SettleAndReceive", "command: consume"),
+        *("call: Lease", "call: Receive", "call: SettleAndReceive"),
+        *("command: consume", "command: work"),  # They use Lease, through the same consumer.
         *("web: messages.receive", "web: messages.settle_and_receive"),
     )
 

@@ -64,10 +64,11 @@ UNFILLED = {
     "scrub",
     "init",
     "hub",
+    "work",
 }
 RUN_BY_PAGES = ("spillway dev", "spillway dev --example")  # start/setup.md and the quickstart
 # These run until they are ended.
-GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest|tail)\b|--watch")
+GOES_ON = re.compile(r"spillway (serve|dev|dispatch|web|archive|load|ingest|tail|work)\b|--watch")
 # Printed once it works.
 SAYS = {
     "web": "the console",
@@ -75,6 +76,7 @@ SAYS = {
     "load": "loading warehouses ",
     "ingest": "ingesting ",
     "tail": "watching ",
+    "work": "working on ",
     "serve": "serves ",
     "dev": "serves ",
     "dispatch": "delivers from ",
@@ -120,6 +122,7 @@ class World:
             "invoice.pdf": "%PDF",
             "tenants.jsonl": '{"name": "beta", "http": {"url": "https://beta.example/events"}}\n',
             "hooks.toml": '[[hook]]\nname = "shop"\ndestination = "billing"\n',
+            "tasks.py": "def handle(message): ...\n",
             "key.txt": "a-key\n",
             "segment.key": "k3v9x0q2mz\n",
             "orders.csv": "customer,total\nZoë,3\n",

@@ -144,12 +144,10 @@ def folder(warehouse):
 
 def merge(folder, table, target, select="*", options=""):
     """Replaces the files of a table by one, as a customer would."""
-    small = [path for path in (folder / table).iterdir() if "columns" not in path.name]
+    small = sorted(path for path in (folder / table).iterdir() if "columns" not in path.name)
     merged = folder.parent / "merged.parquet"
-    duckdb.sql(
-        f"copy (select {select} from read_parquet({list(map(str, small))})) to '{merged}' "
-        f"(format parquet {options})"
-    )
+    files = f"read_parquet({list(map(str, small))}, union_by_name = true)"
+    duckdb.sql(f"copy (select {select} from {files}) to '{merged}' (format parquet {options})")
     for path in small:
         path.unlink()
     (folder / target).parent.mkdir(parents=True, exist_ok=True)
