@@ -520,7 +520,9 @@ class Sorter:
 
     def _check_size(self, i: int, source: str, target: str, size: int, policy: Policy) -> None:
         self._check_http_headers(i, target)
-        if 0 < policy.message_bytes_max < self._counted(i, size):
+        if 0 < policy.message_bytes_max < size and (
+            self._counted(i, size) > policy.message_bytes_max
+        ):
             raise RequestError(
                 f"records[{i}].message",
                 f"has {size} bytes; {named(target)}, a target of the route {source!r}, accepts at "
