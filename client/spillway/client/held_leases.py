@@ -270,8 +270,8 @@ class HeldLeases[Held: Lease, Node]:
         return sum([lease.count for lease in self.unstarted if not lease.ended])
 
     def trim(self, messages: int) -> list[Held]:
-        """Takes back leases that no handler has taken yet, newest first, with up to so many
-        messages."""
+        """Takes back leases that no handler has taken yet, newest first. Together they have at most
+        `messages` messages."""
         found: list[Held] = []
         while self.unstarted and (self.unstarted[-1].ended or self.unstarted[-1].count <= messages):
             lease = self.unstarted.pop()

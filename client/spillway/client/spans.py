@@ -136,7 +136,9 @@ class Tracing:
         if not found:
             return
         run.traced = found
-        run.told = set()  # A run from before the provider was set shares its own with all others.
+        # Runs that arrived before the provider was set share one set, so this one needs its own.
+        run.told = set()
+
         attributes: dict[str, str | int] = {
             names.SYSTEM: names.SYSTEM_NAME,
             names.OPERATION_NAME: "receive",
@@ -303,6 +305,7 @@ class Tracing:
         if not unreported:
             return None
         run.told.update(unreported)
+
         what = "ack" if outcome in (ACK, SKIP) else "nack"
         attributes: dict[str, str | int] = {
             names.SYSTEM: names.SYSTEM_NAME,
@@ -318,6 +321,7 @@ class Tracing:
         for i in unreported:  # They may have been settled through their run, or by `close`.
             if not messages[i].in_block:
                 messages[i].end_span(None)
+
         # The handler of one message also sends the outcomes of later ones that have waited for it.
         current = otel_context.get_current()
         entered: Any = otel_context.get_value(_ENTERED, current)

@@ -5,7 +5,8 @@ those expiries count no attempts, and are only remembered here. A message that w
 becomes a *suspect*, which the next consumer handles alone. If that lease expires, too, the message
 is to blame, and all its expiries count.
 
-Only a shard's leader has this memory. A new leader begins anew, which costs two more crashes.
+Only a shard's leader has this memory. A new leader starts without it, so the message crashes two
+more consumers before it is a suspect again.
 """
 
 from __future__ import annotations
@@ -31,7 +32,8 @@ class _Expired(NamedTuple):
 
 
 class Suspects:
-    """Remembers the expired leases of one shard."""
+    """Counts, for the queues of one shard, how often their first messages were in a lease that
+    expired."""
 
     def __init__(self) -> None:
         self.queues: BoundedMap[QueueName, _Expired] = BoundedMap(QUEUES_MAX)

@@ -154,7 +154,7 @@ class Prefetch:
 
     def excess(self, ready: int) -> int:
         """Returns how many of the `ready` messages, which no handler has taken, must go back. The
-        pace varies, so that is none until there are twice too many."""
+        pace varies, so none goes back until the consumer holds twice what its pace calls for."""
         waited_for, ahead = max(self.waiting, self.polled), self.pace.ahead
         if ready <= (waited_for + 2 * ahead) * self._job_messages:
             return 0

@@ -469,6 +469,7 @@ class Producer:
         )
         if (tracing := self._tracing()) is None:
             return self._send_nowait(record)
+
         # The span outlasts this call, so it is ended by hand instead of by a `with` block.
         sending = tracing.sending(record)
         try:

@@ -51,8 +51,8 @@ def recording() -> Iterator[Sent]:
 
 
 def validated(record: Record, payload_bytes_max: int) -> Record:
-    """Returns a copy of a record, which its sender cannot change any more. Raises InvalidArgument
-    if a producer would refuse it."""
+    """Returns a copy of a record, so that the sender's later changes do not affect what was
+    recorded. Raises InvalidArgument if a producer would refuse the record."""
     destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id = record
     options = frames.record_options(delay, deliver_at, ttl, dedup_id)
     name = frames.queue_name(destination, tenant, key, shard_count=1)

@@ -371,8 +371,8 @@ class Leases:
             self._queues.touch(queue)
 
     def expire(self, expire: Expire, attempts: int, effects: Effects) -> None:
-        """Ends an expired lease, unless it was settled or extended meanwhile. That counts as so
-        many `attempts`."""
+        """Ends an expired lease, unless it was settled or extended meanwhile. `attempts` is the
+        number of failed attempts that this counts, which may be 0."""
         queue = self.live.get(expire.token)
         if queue is None or queue.deadline > effects.now_ms:
             return

@@ -421,6 +421,7 @@ class LeaseProxy:
             self._urged(peer)
         if response.wanted or response.revoked:  # These never share a frame with leases.
             self._sink.tell(response)
+
         admitted: list[LeasedRun] = []
         rejected: list[LeasedRun] = []
         for run in runs:
@@ -434,6 +435,7 @@ class LeaseProxy:
         # The peer has granted these leases already. Their queues would be blocked until they
         # expire.
         self._network.reroute.release(rejected)
+
         if admitted and self._sink.taker is not None:
             # The client is a Receive call (`services.traffic.receive`), which reads no frames.
             self._sink.taker.take_remote(admitted)

@@ -108,7 +108,8 @@ class LeaseBuffer:
         self.closed = False
         self.endpoints = False  # whether runs come with their tenant's endpoint
         self.on_close: Callable[[], None] = lambda: None
-        # Asks whoever divides the consumer's credit to give this process the next.
+        # Asks for the consumer's next credit, because a quiet tenant waits in this process. The
+        # request goes to the client, or to the proxy that divides the credit for it.
         self.on_urgent: Callable[[], None] | None = None
         # `peers.lease_proxy` sets this. It gets the messages and bytes of a run from this process,
         # and returns whether the client's credit still covers them.
