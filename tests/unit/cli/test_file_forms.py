@@ -183,6 +183,8 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("Our orders;2030\n;\na;b\n1;2", Form.TABLE, "line 1: .* title"),
         ("a,b,c\nx,y,2\nTotal,,2.50", Form.TABLE, "line 3: .* sum"),
         ("a;b\nx;4,00\nSumme;4,00", Form.TABLE, "line 3: .* sum"),
+        ("id,weight,price\n,kg,$\nx,2,3", Form.TABLE, "line 2: .* units"),
+        ("id;count\n;[-]\nx;2", Form.TABLE, "line 2: .* units"),
         ('"a,""b"""\n"1,""2"""', Form.TABLE, "line 1: .* into one cell"),
         ("PK\x03\x04\x14\xff", Form.TABLE, "line 1: .* workbook"),
         ("a,b\n1,2\na,b\n3,4", Form.TABLE, "line 3: .* repeats the header"),
@@ -204,6 +206,8 @@ def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) ->
     [
         ('"a, b";c\n1,5;2', {"a, b": "1,5", "c": "2"}),
         ('a b,c\n"Total",2\n\n', {"a b": "Total", "c": "2"}),
+        ("sex,size\nm,l", {"sex": "m", "size": "l"}),
+        ('id,unit\n,"kg"', {"id": "", "unit": "kg"}),
         ("a,b\n\nTotal,Paris", {"a": "Total", "b": "Paris"}),
         ('a\t"b;c"\n1\t2', {"a": "1", "b;c": "2"}),
         ("a's;'b'\n'1;2'", {"a's": "'1", "'b'": "2'"}),

@@ -27,6 +27,7 @@ TYPE_LINE = re.compile(r"#TYPE \S+\n")  # Windows PowerShell writes this above t
 _ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
 # As spreadsheets label the sum of the rows.
 _TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt|Totaal|Totale):?")
+_UNIT = re.compile(r"[(\[]?([-%$€£¥]|USD|EUR|GBP|[kcm]?[gml]|m?s|min|h|[kKMG]B|kWh)[)\]]?")
 # Maps words in the errors of `csv` to their causes.
 _CAUSES = {
     "end of data": "an opening quote is never closed",
@@ -100,6 +101,7 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
     title_end = lines.number if " " in first.strip() else None
 
     found = []
+    is_first = True
     for number, cells in records:
         if doubtful and (other := _unquoted(doubtful, cells, lines.latest)):
             raise InvalidArgument(
@@ -114,7 +116,9 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
                     "this may be a title, because an empty row follows it; remove the title, or "
                     "the empty row if this is the header",
                 )
-            title_end = None
+            if is_first:
+                _refuse_units(number, cells[: len(header)], lines.latest)
+            title_end, is_first = None, False
             _refuse_total(number, cells, lines.latest)
             found.append((number, _row(number, header, cells, delimiter)))
         if found and lines.has_run_out:  # so that rows from a pipe do not wait for later ones
@@ -167,6 +171,16 @@ def _unquoted(characters: str, cells: list[str], line: str) -> str:
             if character in cell and cell in line and f'"{cell}"' not in line:
                 return character
     return ""
+
+
+def _refuse_units(number: int, cells: list[str], line: str) -> None:
+    """Ids and names have no unit, so such a row also has an empty cell."""
+    if "" in cells and '"' not in line and all(map(_UNIT.fullmatch, filter(None, cells))):
+        raise InvalidArgument(
+            f"line {number}",
+            "the row looks like the units of the columns; remove it, or put its values in double "
+            "quotes",
+        )
 
 
 def _refuse_total(number: int, cells: list[str], line: str) -> None:
