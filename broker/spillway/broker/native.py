@@ -36,12 +36,16 @@ _PACKAGES = {
     ),
     "cluster.raft": "group guard journal membership outgoing progress wire",
     "contract": "endpoints",
-    "primitives": "token_bucket",
+    "primitives": "token_bucket varint",
 }
 LIBRARY = Library(
     Path(__file__).parent,
     _PACKAGES,
     sources=("broker", "cluster", "system", "contract", "primitives"),
     # These modules may have been imported before the library loads, and are then imported anew.
-    again=("spillway.contract.endpoints", "spillway.primitives.token_bucket"),
+    again=(
+        "spillway.contract.endpoints",
+        "spillway.primitives.token_bucket",
+        "spillway.primitives.varint",
+    ),
 )

@@ -210,8 +210,8 @@ class RaftHost:
         self.process = process
 
         self.before_collect: Callable[[], Iterable[int] | None] = lambda: None
-        """Is called in each turn, after entries were applied and before new commands are taken. May
-        return groups that have some now."""
+        """Is called after a turn has applied entries, and before it takes new commands. May return
+        groups that have some now. A turn that only follows other leaders leaves it out."""
         self.removed: Callable[[int], None] = lambda group: None
         """Is called when a replica has ended and its log is durably gone. It must drop the group's
         state, durably. After a crash the owner does that itself for all groups that `ended`, before
@@ -251,6 +251,8 @@ class RaftHost:
         # (peer or "", epoch, what to do in the next turn).
         self._input: deque[tuple[str, int, Callable[[], None]]] = deque()
         self._woken: dict[int, None] = {}  # groups that need a turn soon; a set in order
+        self._is_asked = False  # whether something besides a peer's frame needs the next turn
+        self._only_follows = False  # whether the last turn has left out `before_collect`
         self._committing: list[RaftGroup] = []  # groups whose entries need only this turn's sync
         self._before_sync = Outgoing(self.frames_sent)  # leaves before the turn's sync
         self._after_sync = Outgoing(self.frames_sent)  # leaves after it
@@ -374,6 +376,7 @@ class RaftHost:
     def wake(self, group: int) -> None:
         """Asks for a turn soon, because the group's state machine has something to propose."""
         self._woken[group] = None
+        self._is_asked = True
         self._event.set()
 
     def shed(self, group: int, index: int) -> bool:
@@ -574,10 +577,11 @@ class RaftHost:
 
     def _in_next_turn(self, action: Callable[[], None]) -> None:
         """Leaves something for the next turn that depends on no connection."""
+        self._is_asked = True
         self._enqueue("", 0, action)
 
     def _request_turn(self) -> None:
-        self._enqueue("", 0, lambda: None)
+        self._in_next_turn(lambda: None)
 
     def _on_connected(self, peer: str, epoch: int, hello: PeerHello) -> None:
         self._epochs[peer] = epoch
@@ -800,7 +804,7 @@ class RaftHost:
         if now - self._last_tick >= TICK_SECONDS:
             if was_ticking:
                 self.timings.tick_lags.append(now - self._last_tick - TICK_SECONDS)
-            self._last_tick = now
+            self._last_tick, self._is_asked = now, True
             keep = self.limits.keep // max(1, len(groups))
             sweeps = now - self._swept_at >= SWEEP_SECONDS
             if sweeps:
@@ -817,8 +821,11 @@ class RaftHost:
                 if number in groups:
                     groups[number].tick(regular=False)
 
-        for number in self.before_collect() or ():
-            active[number] = None
+        self._only_follows = not self._is_asked and self._leads.keys().isdisjoint(active)
+        self._is_asked = False
+        if not self._only_follows:
+            for number in self.before_collect() or ():
+                active[number] = None
         if self._woken:
             active.update(self._woken)
             self._woken = {}
@@ -913,7 +920,7 @@ class RaftHost:
         """Is called when a replica's role, term or leader has changed."""
         replica = self.groups.get(group)
         if replica is not None and replica.serving != (group in self._leads):
-            self._claims_due = True
+            self._claims_due = self._is_asked = True
         self._notify(group)
 
     def _changed_claims(self, groups: set[int]) -> None:
@@ -1098,7 +1105,7 @@ class RaftHost:
                     await loop.run_in_executor(None, self.sync)
                     self.timings.syncs.append(now() - begun - took)
                 elif size:
-                    if self._epochs:
+                    if self._epochs and not self._only_follows:
                         # Yielding first lets responses and appends leave before the sync blocks the
                         # loop. The followers then sync at the same time.
                         await _let_streams_run(took)
@@ -1114,7 +1121,8 @@ class RaftHost:
 
                 while self.fetches:
                     self._start_fetch(*self.fetches.popitem())
-                await _let_streams_run(took)
+                if not self._only_follows or self._woken or event.is_set():
+                    await _let_streams_run(took)
         except Exception as error:
             self.fatal(error)
         finally:

@@ -94,6 +94,19 @@ def test_only_a_leaders_entries_leave_before_the_sync() -> None:
     assert set(sent) == {leader.name}
 
 
+def test_a_turn_that_only_follows_leaves_out_the_scheduler() -> None:
+    world = _calm(groups=1)
+    _, node = _append_arrives(world)
+    host, calls = node.host, []
+    host.before_collect = lambda: calls.append(1)
+    last = host.groups[0].journal.last
+    host.turn(host._last_tick)
+    assert host.groups[0].journal.last > last and not calls
+    host.wake(0)
+    host.turn(host._last_tick)
+    assert calls == [1]
+
+
 def test_a_leader_may_lose_an_entry_that_it_has_sent() -> None:
     """A leader crashes between sending an entry and syncing it. All replicas agree afterwards, and
     the group goes on."""
