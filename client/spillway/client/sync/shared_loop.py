@@ -28,12 +28,16 @@ class _Selector(selectors.DefaultSelector):
         self.lock = threading.RLock()
         self.is_asleep = False  # and nobody has woken it yet
         self.ready: Sized = ()  # the loop's callbacks
+        self.before_sleep: Callable[[], object] | None = None  # is called once
         self._passes = 0
 
     def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
         if timeout == 0 and self._passes < PASSES_MAX:
             self._passes += 1
             return [] if self._passes % PASSES_PER_POLL else super().select(0)
+        if (postponed := self.before_sleep) is not None:
+            self.before_sleep = None
+            postponed()
         self._passes, self.is_asleep = 0, True
         self.lock.release()
         try:
@@ -87,6 +91,11 @@ class SharedLoop(asyncio.SelectorEventLoop):
         finally:
             for _ in range(depth):
                 lock.acquire()
+
+    def _read_from_self(self) -> None:
+        """Removes the byte that has woken the loop only when the work is done, because that takes
+        two system calls."""
+        self._sleep.before_sleep = super()._read_from_self  # type: ignore[misc]
 
     def _write_to_self(self) -> None:
         """Wakes the loop if it sleeps. Asyncio would make a system call in any case."""

@@ -10,6 +10,7 @@ writes, and the node refuses to start.
 
 from __future__ import annotations
 
+import mmap
 import os
 import struct
 import zlib
@@ -95,19 +96,22 @@ class SyncMark:
     """
 
     def __init__(self, path: Path) -> None:
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
-        raw = os.pread(self._fd, _MARK.size, 0)
-        value, checksum = _MARK.unpack(raw) if len(raw) == _MARK.size else (0, 0)
-        self.value: int = value if zlib.crc32(raw[:8]) == checksum else 0
+        """Raises OSError."""
+        with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b", buffering=0) as file:
+            if len(file.read(_MARK.size)) < _MARK.size:
+                os.pwrite(file.fileno(), bytes(_MARK.size), 0)
+            # Every response waits for the mark, and a system call would add a tenth to a sync.
+            self._memory = mmap.mmap(file.fileno(), _MARK.size)
+        value, checksum = _MARK.unpack(self._memory)
+        self.value: int = value if zlib.crc32(self._memory[:8]) == checksum else 0
 
     def set(self, value: int) -> None:
-        """Stores how many writes are synced. Raises OSError."""
-        raw = value.to_bytes(8, "little")
-        os.pwrite(self._fd, _MARK.pack(value, zlib.crc32(raw)), 0)
+        """Stores how many writes are synced."""
+        self._memory[:] = _MARK.pack(value, zlib.crc32(value.to_bytes(8, "little")))
 
     def close(self) -> None:
         """Releases the file."""
-        os.close(self._fd)
+        self._memory.close()
 
 
 class RocksDisk:
