@@ -89,7 +89,7 @@ from spillway.broker.core.directory.items import (
 )
 from spillway.broker.core.directory.links import PortalLinks
 from spillway.broker.core.features import DELIVERY_LOG, ENDED_KEYS, LARGE, LEVEL_MIN
-from spillway.broker.core.policy import Policy
+from spillway.broker.core.policy import Policy, owner_subject
 from spillway.broker.core.queue_names import Subject, decode_subject, destination_of, is_tenant
 from spillway.contract.limits import NOTIFICATIONS, TENANT_WRITE_KEYS_MAX
 from spillway.contract.restore_pause import RestorePause, restore_pause_of
@@ -226,6 +226,15 @@ class Directory:
             targets = {target.destination for route in routes for target in route.targets}
             self._entry_routes = sorted(self.routes.keys() - targets - {NOTIFICATIONS})
         return self._entry_routes
+
+    def is_paused(self, subject: Subject) -> bool:
+        """Returns whether an operator has paused a destination, or a tenant there. A tenant's pause
+        also holds for its additional endpoints."""
+        policy = self._policy_of(decode_subject(subject)[0])
+        return any(
+            (stop := self.operator_stops.get(one)) is not None and stop.paused is not None
+            for one in (subject, subject if policy is None else owner_subject(policy, subject))
+        )
 
     def write_keys_of(self, tenant: str) -> list[WriteKey]:
         """Returns a tenant's write keys, oldest first. Some may have expired."""

@@ -29,6 +29,7 @@ from spillway.broker.core.shard.effects import KINDS
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.cpu.spare_time import SpareTime
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
+from spillway.broker.services.rpc.fields import time_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.pages import page_size, token, token_bytes
@@ -190,10 +191,7 @@ class DeliveryCounts:
     def _hours(self, request: pb.ListDeliveryCountsRequest) -> range:
         """Returns the hours since 1970 that a request asks for, and whose counts are still stored.
         Raises RequestError."""
-        start, end = (
-            time.seconds * 1000 + time.nanos // 1_000_000
-            for time in (request.start_time, request.end_time)
-        )
+        start, end = time_ms(request.start_time), time_ms(request.end_time)
         if not request.HasField("end_time"):
             end = TIME_MS_MAX
         elif end <= start:

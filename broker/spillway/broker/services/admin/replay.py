@@ -37,13 +37,11 @@ from spillway.broker.core.queue_names import (
 )
 from spillway.broker.core.rows import DEAD, RETAINED, RetainedRow, numbered_key, sequence_of
 from spillway.broker.core.shard.retained import REPLAYED
-from spillway.broker.core.tenant_settings import TenantSettings
 from spillway.broker.errors import RequestError, TooMuch, Unavailable
 from spillway.broker.runtime.cpu.admission import IMPORTS
 from spillway.broker.runtime.cpu.slices import OneSlice
 from spillway.broker.runtime.limits.storage_quotas import StorageQuotas
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
-from spillway.broker.runtime.peers.leaders import WAIT_SECONDS
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.process.disk import Disk
@@ -51,7 +49,8 @@ from spillway.broker.runtime.requests.calls import Call, RecordBatch
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.quotas import current_quota
 from spillway.broker.services.diagnosis.tenant_search import STEP_BYTES, count_rows
-from spillway.broker.services.rpc.fields import check_name
+from spillway.broker.services.rpc.cached_sources import settings_of
+from spillway.broker.services.rpc.fields import check_name, time_ms
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardLeaders, copy_with
@@ -197,7 +196,7 @@ class ReplayHandler:
         before and after that are retained in different shards."""
         spans = [deepcopy(request)]
         for moved_ms in self._context.colocation.moves_of(encode_destination(request.destination)):
-            if _ms(spans[-1].start_time) < moved_ms < _ms(request.end_time):
+            if time_ms(spans[-1].start_time) < moved_ms < time_ms(request.end_time):
                 spans.append(deepcopy(request))
                 spans[-2].end_time.FromMilliseconds(moved_ms)
                 spans[-1].start_time.FromMilliseconds(moved_ms)
@@ -208,7 +207,9 @@ class ReplayHandler:
         _check_ids(request)
         if self._context.is_warehouse(request.destination):
             raise RequestError("destination", NO_REPLAY)
-        if request.HasField("end_time") and _ms(request.end_time) <= _ms(request.start_time):
+        if request.HasField("end_time") and time_ms(request.end_time) <= time_ms(
+            request.start_time
+        ):
             raise RequestError("end_time", "must be after the start")
         policy = self._context.policy(encode_destination(request.destination))
         if request.to_endpoint:
@@ -347,7 +348,7 @@ class ReplayHandler:
         )
         # Report an eviction only if it may have removed a message that matches the request. A
         # message that was accepted after the start was also delivered after it.
-        if evicted_ms > max(0, expired_ms, _ms(request.start_time) - 1):
+        if evicted_ms > max(0, expired_ms, time_ms(request.start_time) - 1):
             part.evicted_time.FromMilliseconds(evicted_ms)
         return part
 
@@ -362,12 +363,12 @@ class ReplayHandler:
                 for offered in route.targets
             )
         }
-        found = await self._read_settings(sorted(subjects))
+        found = await settings_of(self._settings, subjects)
         target = request.destination + _suffix(request).decode()
         return [
             subscription.filter
-            for settings in found
-            for subscription in settings.subscriptions
+            for subject in sorted(subjects)
+            for subscription in found[subject].subscriptions
             if subscription.target == target
         ]
 
@@ -378,25 +379,12 @@ class ReplayHandler:
         if destination is None:
             raise Unavailable("the destination cannot be read now; retry")
         owners = consent_owners(destination, request.tenant + _suffix(request).decode())
-        for settings in await self._read_settings(
-            [encode_subject(request.destination, owner) for owner in owners]
-        ):
-            if settings.consent_categories:
-                return as_tool(destination)._replace(categories=settings.consent_categories)
+        subjects = [encode_subject(request.destination, owner) for owner in owners]
+        found = await settings_of(self._settings, set(subjects))
+        for subject in subjects:
+            if categories := found[subject].consent_categories:
+                return as_tool(destination)._replace(categories=categories)
         return as_tool(destination)
-
-    async def _read_settings(self, subjects: list[Subject]) -> list[TenantSettings]:
-        """Returns the settings of some subjects, in their order. Raises Unavailable."""
-        lookup = self._settings.read(set(subjects))
-        # `read` has only what is cached and still valid. This waits while the rest is fetched, and
-        # does not raise when the time is up.
-        await lookup.wait(WAIT_SECONDS)
-        found = [
-            settings for subject in subjects if (settings := lookup.settings(subject)) is not None
-        ]
-        if len(found) < len(subjects):
-            raise Unavailable("the tenant's settings cannot be read now; retry")
-        return found
 
     async def _check_pile(self, number: int, subject: Subject) -> None:
         """Raises TooMuch if a tenant's pile, which is its backlog and dead letters in one shard,
@@ -582,10 +570,10 @@ def _add(total: pb.ReplayMessagesResponse, part: pb.ReplayMessagesResponse) -> N
             : FULL_TENANTS_MAX + 1
         ]
     if part.HasField("oldest_time") and (
-        not total.HasField("oldest_time") or _ms(part.oldest_time) < _ms(total.oldest_time)
+        not total.HasField("oldest_time") or time_ms(part.oldest_time) < time_ms(total.oldest_time)
     ):
         total.oldest_time.CopyFrom(part.oldest_time)
-    if _ms(part.evicted_time) > _ms(total.evicted_time):
+    if time_ms(part.evicted_time) > time_ms(total.evicted_time):
         total.evicted_time.CopyFrom(part.evicted_time)
 
 
@@ -593,15 +581,10 @@ def _matches(request: pb.ReplayMessagesRequest, message_uid: str, row: RetainedR
     """Returns whether a retained message matches a request. `message_uid` is its uid, which a
     request may name without its last part, as SHARD-SEQUENCE."""
     return (
-        _ms(request.start_time) <= row.enqueue_ms < _ms(request.end_time)
+        time_ms(request.start_time) <= row.enqueue_ms < time_ms(request.end_time)
         and (not request.HasField("key") or key_of(row.queue) == request.key.encode())
         and (
             request.message_id in ("", message_uid, "-".join(message_uid.split("-")[:2]))
             or request.message_id == Message.FromString(row.body).id
         )
     )
-
-
-def _ms(time: Any) -> int:
-    """Returns a Timestamp in ms since 1970, also one that is out of range."""
-    return int(time.seconds * 1000 + time.nanos // 1_000_000)

@@ -62,15 +62,24 @@ nothing."""
 _NEEDED = {ADMIN: "admin", READ: "read or admin", MANAGE: "manage", RESEND: "resend or admin"}
 
 
-def visible(destination: str, action: int = READ) -> bool:
+def visible(destination: str, action: int = READ, tenant: str = ANY) -> bool:
     """Returns whether the caller may read a destination or a route's source, or do something else
-    there, for all tenants.
+    there. Without a `tenant`, it must be allowed for all tenants.
 
-    Handlers that list destinations or routes filter by this, as `check` lets such calls in with any
-    one scope.
+    Handlers filter what they find by this. `check` lets their calls in with any one scope, and the
+    leaders that they ask check no scopes.
     """
-    permissions = current().permissions
-    return permissions is None or permissions.allows(action, destination)
+    permissions = restricted(action)
+    return permissions is None or permissions.allows(action, destination, tenant)
+
+
+def require_somewhere(action: int, tenant: str) -> None:
+    """Raises PermissionDenied unless the caller may do something with a tenant at some
+    destination."""
+    if (permissions := restricted(action)) and not permissions.somewhere(action, tenant):
+        raise PermissionDenied(
+            f"{current().name} has no {_NEEDED[action]} scope for tenant {tenant[:300]!r}"
+        )
 
 
 def restricted(action: int) -> Permissions | None:

@@ -37,7 +37,7 @@ from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.replica.leader import Leader
 from spillway.broker.services.auth.access import denied
 from spillway.broker.services.diagnosis.search_log import delivery_proto, is_past, names_in
-from spillway.broker.services.rpc.fields import check_destination, check_name, check_size
+from spillway.broker.services.rpc.fields import check_destination, check_name, check_size, time_ms
 from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.meta_leader import MetaLeader
@@ -311,7 +311,7 @@ def _span(request: pb.ListDeliveriesRequest) -> tuple[int, int]:
     """Returns the start and the end of the requested time, in milliseconds that fit into a row's
     key."""
     start, end = (
-        max(0, min(TIME_MS_MAX, _LAST_MS, time.seconds * 1000 + time.nanos // 1_000_000))
+        max(0, min(TIME_MS_MAX, _LAST_MS, time_ms(time)))
         for time in (request.start_time, request.end_time)
     )
     return start, end if request.HasField("end_time") else _LAST_MS

@@ -16,7 +16,7 @@ from itertools import islice
 import msgspec
 from spillway.broker.core.directory import Destination, Directory
 from spillway.broker.core.hub.outlines import DEPTH_MAX, Outline, add_keys
-from spillway.broker.runtime.hub.warehouses import warehouse_of
+from spillway.broker.runtime.hub.warehouses import routes_of, warehouse_of
 from spillway.broker.services.diagnosis.setting_rules import REPORTED_MAX, letters_of
 from spillway.contract.field_paths import Path, parts_of, path_text, paths_of_rule, stands_for_items
 from spillway.contract.field_rules import FieldRules
@@ -36,9 +36,9 @@ Keys = tuple[str, ...]
 
 def sources_of(directory: Directory, destination: Destination) -> set[str]:
     """Returns the destination's name, and the sources of the routes whose events it can get."""
-    if warehouse_of(destination):
+    if warehouse_of(destination) and not routes_of(destination):
         return set(directory.routes)
-    found = {destination.name}
+    found = {destination.name, *routes_of(destination)}
     while more := {
         source
         for source, route in directory.routes.items()

@@ -12,13 +12,12 @@ from typing import Any
 
 from spillway.broker.core.access import READ
 from spillway.broker.core.directory import Destination
-from spillway.broker.core.policy import endpoints_of, owner_subject
-from spillway.broker.core.queue_names import Subject, encode_destination, encode_subject
-from spillway.broker.errors import PermissionDenied
+from spillway.broker.core.policy import endpoints_of
+from spillway.broker.core.queue_names import encode_destination, encode_subject
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.runtime.process.meta_group import MetaRuntime
 from spillway.broker.runtime.replica.breakers import Breakers, operator_stops_now
-from spillway.broker.services.auth.access import restricted
+from spillway.broker.services.auth.access import require_somewhere, restricted, visible
 from spillway.broker.services.diagnosis.explain import Explainer, merged
 from spillway.broker.services.diagnosis.needs import add_needs
 from spillway.broker.services.diagnosis.queue_verdicts import conclude
@@ -28,7 +27,6 @@ from spillway.broker.services.rpc.fields import check_destination, check_name, c
 from spillway.broker.services.rpc.hidden_users import HiddenUsers
 from spillway.broker.services.rpc.local_shards import LocalShards
 from spillway.broker.services.rpc.pages import PAGE_BYTES_MAX, PAGE_MAX, take_page
-from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.readable_destinations import first_readable
 from spillway.broker.services.rpc.shard_leaders import ShardLeaders
 from spillway.broker.services.rpc.wrapper_values import values_of_wrapper
@@ -96,7 +94,7 @@ class TenantOverview:
             await self._ask(tenant, names + sources, NAMED if named else ALL, response)
         ):
             if (
-                self._may_read(part.destination, part.tenant)
+                visible(part.destination, READ, part.tenant)
                 and self._meta.get(part.destination)
                 and (part.destination in named or not named)
             ):
@@ -104,7 +102,7 @@ class TenantOverview:
         # Subscriptions may have led to destinations that were skipped, or are beyond SEARCHED_MAX.
         if beyond := sorted({name for name, _ in parts}.difference(names)):
             async for part in self._shards.sliced(await self._ask(tenant, beyond, NAMED, response)):
-                if self._may_read(part.destination, part.tenant):
+                if visible(part.destination, READ, part.tenant):
                     parts[part.destination, part.tenant].append(part)
         # A destination is listed even if no leader has found anything, if the request names it or
         # an operator has stopped the tenant there.
@@ -128,28 +126,16 @@ class TenantOverview:
         if tenant and not parts and not named:
             found = await self._ask(tenant, names + sources, SIMILAR, pb.DescribeTenantResponse())
             similar = {
-                part.tenant for part in found if self._may_read(part.destination, part.tenant)
+                part.tenant for part in found if visible(part.destination, READ, part.tenant)
             } - {tenant}
             response.similar.extend(sorted(similar)[:SIMILAR_MAX])
         return response
 
     def _check(self, request: pb.DescribeTenantRequest) -> None:
-        if (permissions := restricted(READ)) is not None and not permissions.somewhere(
-            READ, request.tenant
-        ):
-            raise PermissionDenied(
-                f"{current().name} has no read or admin scope for tenant {request.tenant!r}"
-            )
+        require_somewhere(READ, request.tenant)
         check_size("destinations", len(request.destinations), NAMED_MAX, "names")
         for i, name in enumerate(request.destinations):
             check_destination(f"destinations[{i}]", name)
-
-    @staticmethod
-    def _may_read(name: str, tenant: str) -> bool:
-        """Returns whether the caller may read a tenant at a destination or route. Leaders check no
-        scopes, and `tenant_search` also returns destinations and tenants that it was not asked for.
-        So all that they find must pass this test."""
-        return (permissions := restricted(READ)) is None or permissions.allows(READ, name, tenant)
 
     async def _places(
         self, request: pb.DescribeTenantRequest, response: pb.DescribeTenantResponse
@@ -166,13 +152,13 @@ class TenantOverview:
             source
             async for source, route in self._shards.sliced(dict(directory.routes).items())
             if any(target.by_subscription for target in route.targets)
-            and self._may_read(source, request.tenant)
+            and visible(source, READ, request.tenant)
         ]
         response.truncated = max(len(names), len(sources)) > SEARCHED_MAX
         readable = [
             name
             async for name in self._shards.sliced(names[:SEARCHED_MAX])
-            if self._may_read(name, request.tenant)
+            if visible(name, READ, request.tenant)
         ]
         return readable, sources[:SEARCHED_MAX]
 
@@ -247,7 +233,7 @@ class TenantOverview:
                 if (
                     (stop := stops.get(encode_subject(name, endpoint))) is not None
                     and operator_stops_now(stop, now)
-                    and self._may_read(name, endpoint)
+                    and visible(name, READ, endpoint)
                 ):
                     yield name, endpoint
 
@@ -322,10 +308,8 @@ class TenantOverview:
             conclude(overview.explanation)
 
         subject = encode_subject(known.name, tenant)
-        overview.paused = self._is_paused(subject) or self._is_paused(
-            owner_subject(known.policy, subject)
-        )
-        overview.destination_paused = self._is_paused(encode_destination(known.name))
+        overview.paused = self._meta.directory.is_paused(subject)
+        overview.destination_paused = self._meta.directory.is_paused(encode_destination(known.name))
         overview.keeps_delivered = known.policy.keep_delivered_ms > 0
         overview.may_be_archive = self._meta.directory.may_be_archive(known.name)
         overview.endpoints_max = known.policy.tenant_endpoints_max
@@ -366,11 +350,6 @@ class TenantOverview:
             # reads but does not set itself.
             overview.value_names.extend(sorted(read - {*target.values, *target.secrets}))
         return overview
-
-    def _is_paused(self, subject: Subject) -> bool:
-        return (
-            stop := self._meta.directory.operator_stops.get(subject)
-        ) is not None and stop.paused is not None
 
 
 def _credential_status(

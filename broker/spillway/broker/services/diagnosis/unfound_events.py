@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 from spillway.broker.core.access import ANY, READ
 from spillway.broker.errors import BrokerError
+from spillway.broker.services.rpc.fields import time_ms
 from spillway.broker.services.rpc.principal import current
 from spillway.v1.admin_service_pb2 import SearchMessagesRequest
 from spillway.v1.erasure_pb2 import Erasure, GetErasuresRequest, GetErasuresResponse
@@ -50,7 +51,7 @@ async def verdict_on_user(
             sentence = f"{who} is suppressed, so its events are dropped."
             return Verdict(state=SUPPRESSED, sentence=sentence)
         # Without the event's time, it is not known whether the erasure has removed its records.
-        accepted_ms = request.accept_time.ToMilliseconds()
+        accepted_ms = time_ms(request.accept_time)
         if erasure.state and accepted_ms < erasure.request_time.ToMilliseconds():
             sentence = f"{who} was erased, which removes the records of all its earlier events."
             return Verdict(state="erased" if accepted_ms else "not known", sentence=sentence)

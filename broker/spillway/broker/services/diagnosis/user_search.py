@@ -13,7 +13,7 @@ from typing import Any
 from spillway.broker.core.access import ANY, READ, Permissions
 from spillway.broker.core.queue_names import encode_destination
 from spillway.broker.errors import RequestError
-from spillway.broker.services.auth.access import denied
+from spillway.broker.services.auth.access import denied, require_somewhere
 from spillway.broker.services.diagnosis.search import MessageIdSearch, Page
 from spillway.broker.services.diagnosis.search_token import cursor_of
 from spillway.broker.services.diagnosis.unfound_events import verdict_on_user
@@ -93,5 +93,4 @@ def _check(request: pb.SearchUserRequest) -> None:
     if not named:
         raise denied(caller, "read or admin", ANY, ANY)
     for name in named:
-        if not permissions.somewhere(READ, name):
-            raise denied(caller, "read or admin", ANY, name)
+        require_somewhere(READ, name)

@@ -22,7 +22,7 @@ from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.directory import ArchiveState, Directory
 from spillway.broker.errors import RequestError
 from spillway.broker.runtime.process.context import Context
-from spillway.broker.services.auth.access import denied, restricted
+from spillway.broker.services.auth.access import denied, visible
 from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
@@ -46,7 +46,7 @@ class ArchiveHandlers:
     ) -> pb.RecordScrubResponse:
         """See admin_service.proto."""
         name = request.destination
-        if not (_may(LEASE, name) or _may(ADMIN, name)):
+        if not (visible(name, LEASE) or visible(name, ADMIN)):
             raise denied(current(), "lease", name)
         _check(request)
         await self._meta_leader.known("destination", name)
@@ -113,7 +113,7 @@ def add_archives(erasures: Sequence[Erasure], directory: Directory, *, is_dry_ru
 
 
 def _remains_of(state: ArchiveState) -> pb.ArchiveRemains:
-    is_admin = _may(ADMIN, state.destination)
+    is_admin = visible(state.destination, ADMIN)
     remains = pb.ArchiveRemains(
         destination=state.destination,
         location=state.location if is_admin else "",
@@ -126,11 +126,6 @@ def _remains_of(state: ArchiveState) -> pb.ArchiveRemains:
         remains.explanation = "its last scrub has failed" + f" ({state.failure})" * is_admin
         remains.remedy = "fix the cause, and a later scrub will remove the events"
     return remains
-
-
-def _may(action: int, destination: str) -> bool:
-    permissions = restricted(action)
-    return permissions is None or permissions.allows(action, destination)
 
 
 def _check(request: pb.RecordScrubRequest) -> None:

@@ -9,13 +9,13 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from spillway.broker.core import drops
-from spillway.broker.core.access import ANY, READ, RESEND
+from spillway.broker.core.access import READ, RESEND
 from spillway.broker.core.hub.live_samples import EVENTS_MAX, SampledEvent
 from spillway.broker.core.queue_names import decode_target, encode_subject
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.process.meta_group import MetaRuntime
-from spillway.broker.services.auth.access import denied, restricted
+from spillway.broker.services.auth.access import require_somewhere, restricted, visible
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.diagnosis.withheld_names import (
     UNFILTERED,
@@ -79,8 +79,7 @@ class LiveEvents:
         """See admin_service.proto."""
         tenant = request.tenant
         check_name("tenant", tenant, empty=True)
-        if (permissions := restricted(READ)) and not permissions.somewhere(READ, tenant):
-            raise denied(current(), "read or admin", ANY, tenant)
+        require_somewhere(READ, tenant)
         before = decode_cursor(Positions, request.cursor) if request.cursor else {}
 
         excerpts, missing = await self._polls.gather(tenant, current().account, before)
@@ -96,9 +95,11 @@ class LiveEvents:
         response.left_out = has_new_leader or has_lost_leader
         events: list[SampledEvent] = []
         async for excerpt in self._sliced(excerpts.values()):
-            events += [event for event in excerpt.events if _may(READ, event.source, event.tenant)]
+            events += [
+                event for event in excerpt.events if visible(event.source, READ, event.tenant)
+            ]
             response.left_out |= excerpt.interrupted or any(
-                _may(READ, source, tenant) for source in excerpt.left_out_sources
+                visible(source, READ, tenant) for source in excerpt.left_out_sources
             )
         await self._fill(response, tenant, events)
         # The note also makes `AuthorizationGuard` withhold payloads from a token that may have been
@@ -112,8 +113,10 @@ class LiveEvents:
         directory, shown, hidden = self._meta.directory, set[str](), set[str]()
         async for source in self._sliced(directory.entry_routes() if restricted(READ) else ()):
             if source in directory.routes:
-                (shown if _may(READ, source, tenant) else hidden).update(directory.ends_of(source))
-        return any([_may(READ, name, tenant) async for name in self._sliced(hidden - shown)])
+                (shown if visible(source, READ, tenant) else hidden).update(
+                    directory.ends_of(source)
+                )
+        return any([visible(name, READ, tenant) async for name in self._sliced(hidden - shown)])
 
     async def _fill(
         self, response: pb.ListLiveEventsResponse, tenant: str, events: list[SampledEvent]
@@ -138,10 +141,12 @@ class LiveEvents:
     async def _shows_content(self, source: _Source, event: SampledEvent, message: Message) -> bool:
         """Tokens name a route's source in order to subscribe. That alone must not reveal payloads
         that they could not read at any of its targets."""
-        if event.too_large or not _may(RESEND, event.source, event.tenant):
+        if event.too_large or not visible(event.source, RESEND, event.tenant):
             return False
         copies = (decode_target(target.name) for target in event.targets if not target.reason)
-        if any(_may(RESEND, destination, event.tenant + suffix) for destination, suffix in copies):
+        if any(
+            visible(destination, RESEND, event.tenant + suffix) for destination, suffix in copies
+        ):
             return True
         return await self._passes_any(source.content_paths, event, message)
 
@@ -175,11 +180,6 @@ class LiveEvents:
             if subscription.disabled
         }
         return _Source(paths, tuple(disabled), content_paths)
-
-
-def _may(action: int, destination: str, tenant: str) -> bool:
-    permissions = restricted(action)
-    return permissions is None or permissions.allows(action, destination, tenant)
 
 
 def _passes(filters: tuple[str, ...], event: SampledEvent, message: Message) -> bool:
@@ -218,6 +218,6 @@ def _event_proto(
         )
     for (destination, suffix), target in sorted(targets.items()):
         target.destination, target.tenant = destination, event.tenant + suffix
-        if _may(READ, destination, target.tenant):
+        if visible(destination, READ, target.tenant):
             proto.targets.append(target)
     return proto

@@ -23,6 +23,7 @@ from spillway.broker.services.hub.missed_warehouses import (
     MissedWarehouses,
     missed_target,
 )
+from spillway.broker.services.rpc.fields import time_ms
 from spillway.contract.endpoints import owner_of
 from spillway.contract.event_names import choice_in, is_chosen, patterns_in
 from spillway.contract.text import printable
@@ -194,7 +195,7 @@ class MissedTargets:
 
 def _accepted_by(request: pb.SearchMessagesRequest, copies: Sequence[pb.FoundMessage]) -> int:
     """Returns the earliest time at which the event is known to have existed, or 0."""
-    times = [request.accept_time.ToMilliseconds()]
+    times = [time_ms(request.accept_time)]
     for copy in copies:
         times += [copy.enqueue_time.ToMilliseconds(), copy.delivery.time.ToMilliseconds()]
         times += [attempt.start_unix_ms for attempt in copy.attempts]

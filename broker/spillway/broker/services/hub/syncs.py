@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from spillway.broker.core import drops
+from spillway.broker.core.bounds import TIME_MS_MAX
 from spillway.broker.core.entry import PutSync
 from spillway.broker.core.queue_names import destination_of, encode_subject, tenant_of
 from spillway.broker.core.shard.hub.syncs import LOADED
@@ -23,8 +24,6 @@ from spillway.contract.endpoints import owner_of
 from spillway.contract.hashing import shard_of_tenant
 from spillway.contract.warehouses import REPORT_BYTES_MAX, TOTAL_MAX
 from spillway.v1 import syncs_pb2 as pb
-
-END_MS = 253_402_300_799_999  # later times cannot be shown
 
 
 class SyncHandlers:
@@ -41,7 +40,10 @@ class SyncHandlers:
         """See admin_service.proto."""
         check_name("tenant", request.tenant, empty=True)
         check_size("report", request.report.ByteSize(), REPORT_BYTES_MAX, "bytes")
-        if max(request.report.loaded_until_unix_ms, request.report.loaded_from_unix_ms) > END_MS:
+        if (
+            max(request.report.loaded_until_unix_ms, request.report.loaded_from_unix_ms)
+            > TIME_MS_MAX
+        ):
             raise RequestError("report", "has a time after the year 9999")
         sync = PutSync(
             encode_subject(request.destination, request.tenant),

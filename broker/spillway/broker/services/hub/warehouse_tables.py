@@ -19,11 +19,11 @@ from spillway.broker.core.queue_names import (
     tenant_of,
 )
 from spillway.broker.core.warehouse_tables import Change, Report, Tables, connected_of
-from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.errors import RequestError
 from spillway.broker.runtime.hub.tenant_tables import TenantTables, warehouse_subjects
 from spillway.broker.runtime.hub.warehouses import warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
-from spillway.broker.services.auth.access import restricted
+from spillway.broker.services.auth.access import require_somewhere, visible
 from spillway.broker.services.hub.remains import location_of, remains_of
 from spillway.broker.services.rpc.fields import check_name, check_size
 from spillway.broker.services.rpc.local_shards import LocalShards
@@ -103,9 +103,8 @@ class TablesHandlers:
         check_name("tenant", request.tenant, empty=True)
         if request.with_tasks and request.tenant:
             raise RequestError("tenant", "cannot be combined with with_tasks")
-        permissions = restricted(READ)
-        if permissions and not (request.with_tasks or permissions.somewhere(READ, request.tenant)):
-            raise PermissionDenied("the token may not read this tenant at any destination")
+        if not request.with_tasks:
+            require_somewhere(READ, request.tenant)
         found, missing = await self._ask(request)
         for tables in found:
             if not _may(ADMIN, tables):
@@ -212,7 +211,8 @@ class TablesHandlers:
             return pb.REMAINS_REASON_DISCONNECTED, []
         if found.settings.disabled:
             return pb.REMAINS_REASON_DISABLED, []
-        if self._is_paused(found.subject):
+        directory = self._meta.directory
+        if directory.is_paused(found.subject) or directory.is_paused(destination_of(found.subject)):
             return pb.REMAINS_REASON_PAUSED, []
         if last is not None and last.outcome in _FAILURES:
             return pb.REMAINS_REASON_SYNCS_FAIL, [last.answer]
@@ -221,13 +221,6 @@ class TablesHandlers:
         if report.not_erased:
             return pb.REMAINS_REASON_NOT_ERASABLE, report.not_erased
         return pb.REMAINS_REASON_NEXT_SYNC, []
-
-    def _is_paused(self, subject: Subject) -> bool:
-        stops = self._meta.directory.operator_stops
-        return any(
-            (stop := stops.get(one)) is not None and stop.paused is not None
-            for one in (subject, destination_of(subject))
-        )
 
 
 def _is_reconnected(found: TenantTables, tables: Tables) -> bool:
@@ -239,8 +232,7 @@ def _is_reconnected(found: TenantTables, tables: Tables) -> bool:
 
 
 def _may(action: int, tables: pb.WarehouseTables) -> bool:
-    permissions = restricted(action)
-    return permissions is None or permissions.allows(action, tables.destination, tables.tenant)
+    return visible(tables.destination, action, tables.tenant)
 
 
 def _report_of(tables: Tables) -> pb.TablesReport:

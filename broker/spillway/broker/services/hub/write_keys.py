@@ -29,7 +29,7 @@ from spillway.broker.core.access import (
 from spillway.broker.core.bounds import COUNT_MAX
 from spillway.broker.errors import AlreadyExists, NotFound, PermissionDenied, RequestError
 from spillway.broker.runtime.process.meta_group import secret_taken
-from spillway.broker.services.auth.access import denied, restricted
+from spillway.broker.services.auth.access import require_somewhere, restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.auth.customer_limits import manages_as_customer
 from spillway.broker.services.hub.portal_links import DESTINATIONS_MAX, MAY_ISSUE_KEYS
@@ -304,9 +304,7 @@ async def valid_keys_of(meta_leader: MetaLeader, tenant: str, now_ms: int) -> li
 
 def _check_tenant(tenant: str, action: int) -> None:
     check_name("tenant", tenant, empty=True)
-    caller = current()
-    if caller.permissions is not None and not caller.permissions.somewhere(action, tenant):
-        raise denied(caller, "read or admin" if action == READ else "manage", ANY, tenant)
+    require_somewhere(action, tenant)
 
 
 def _check_may_issue(source: str, tenant: str) -> None:

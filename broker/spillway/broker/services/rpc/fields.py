@@ -10,6 +10,7 @@ import json
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
 from spillway.broker.errors import RequestError
 from spillway.contract.limits import NAME_BYTES_MAX, REASON_BYTES_MAX
 from spillway.contract.sources import check_customer
@@ -104,6 +105,12 @@ def duration_ms(field: str, duration: Duration, minimum: int, maximum: int) -> i
             f"is {value / 1000:.15g} s; it must be {minimum / 1000:g} s to {maximum / 1000:.15g} s",
         )
     return value
+
+
+def time_ms(time: Timestamp) -> int:
+    """Returns a time in ms since 1970. Unlike `ToMilliseconds`, it takes one that is out of
+    range."""
+    return time.seconds * 1000 + time.nanos // 1_000_000
 
 
 def parse_etag(field: str, etag: str) -> int:

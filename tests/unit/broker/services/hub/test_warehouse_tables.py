@@ -181,6 +181,8 @@ async def test_a_warehouse_without_a_report_counts_and_so_does_an_additional_end
     await synced(world, OWN, await erase(world, "ada"))
     (one,) = (await state_of(world, "ada")).warehouses
     assert (one.tenant, one.location) == ("t#2", OTHER)
+    await world.admin("PauseDelivery", admin.PauseDeliveryRequest(destination="w", tenant="t"))
+    assert named(await state_of(world, "ada")) == [(OTHER, "PAUSED")]
 
 
 async def test_a_large_response_drops_texts_but_no_warehouse(world, monkeypatch):

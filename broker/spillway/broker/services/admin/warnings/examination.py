@@ -25,7 +25,7 @@ from spillway.broker.runtime.hub.warehouses import routes_of, warehouse_of
 from spillway.broker.runtime.peers.all_leaders import RequiredShards
 from spillway.broker.services.admin.convert.tenant import tenant_proto
 from spillway.broker.services.admin.counts import DeliveryCounts
-from spillway.broker.services.auth.access import restricted, visible
+from spillway.broker.services.auth.access import visible
 from spillway.broker.services.diagnosis import setting_rules as rules
 from spillway.broker.services.diagnosis.deliveries import Deliveries
 from spillway.broker.services.diagnosis.event_names import EventNames
@@ -138,7 +138,7 @@ class Examiner:
                 (source for source, _ in await self._leading_to(name) if source not in places),
                 SOURCES_MAX - len(places),
             )
-        readable = [name for name in places if _may_read(name, tenant)]
+        readable = [name for name in places if visible(name, READ, tenant)]
         if not readable:
             return ListEventNamesResponse()
         if (key := (tenant, *readable)) not in self._sent:
@@ -262,7 +262,7 @@ class Examiner:
             if target.by_subscription:
                 settings = (
                     await self._trials.settings_of(encode_subject(source, owner))
-                    if _may_read(source, owner)
+                    if visible(source, READ, owner)
                     else UNSET
                 )
                 found = next(
@@ -434,13 +434,6 @@ class Examiner:
             DROP_REASON_CONSENT,
             DROP_REASON_REJECTED,
         ) else DROP_REASON_FILTER
-
-
-def _may_read(name: str, tenant: str) -> bool:
-    """Returns whether the caller may read a tenant in a destination or route.
-    `FilterTrials.settings_of` checks no permissions, so without this a warning could reveal
-    subscriptions on a route that the caller may not read."""
-    return (permissions := restricted(READ)) is None or permissions.allows(READ, name, tenant)
 
 
 def _expressions(setup: _Setup) -> list[str]:
