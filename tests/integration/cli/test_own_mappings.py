@@ -74,7 +74,14 @@ def test_mappings_are_set_shown_handed_over_and_removed(run, admin, tmp_path):
 
 @pytest.mark.parametrize(
     ("text", "hint"),
-    [("", "empty"), ("[\n{,}]", "line 2"), ("{}", "list"), ("[NaN]", "finite"), ("[{}]", "action")],
+    [
+        ("", "empty"),
+        ("[\n{,}]", "line 2"),
+        ("{}", "list"),
+        ("[NaN]", "finite"),
+        ("[{}]", "action"),
+        ('[{"fields": {}, "fields": {}}]', "twice"),
+    ],
 )
 def test_a_wrong_file_is_refused(run, text, hint):
     assert hint in run("tenant", "apply", "braze", "wrong", "--mappings", "-", stdin=text, code=2)

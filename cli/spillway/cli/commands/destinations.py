@@ -21,7 +21,7 @@ from spillway.cli.commands.catalog import showing
 from spillway.cli.commands.destinations_apply import already_exists, apply_file, change_lines
 from spillway.cli.commands.dry_run import Validator
 from spillway.cli.frame.running import admin_of, command, confirm_or_exit
-from spillway.cli.input.named_values import field_texts
+from spillway.cli.input.named_values import field_texts, named_values
 from spillway.cli.options.policy_fields import FIELD_OPTIONS, FieldValues, policy_options
 from spillway.cli.options.shared import (
     CONNECTION_OPTIONS,
@@ -377,9 +377,7 @@ async def apply(
     that you omit."""
     if reset and recipe is None:
         raise typer.BadParameter("needs --recipe", param_hint="--reset")
-    if not all("=" in pair for pair in fill or ()):
-        raise typer.BadParameter("must be NAME=VALUE", param_hint="--set")
-    placeholders = dict(pair.split("=", 1) for pair in fill or ())
+    placeholders = named_values("--set", fill, None)
     texts_by_path = field_texts(fields, field_files)
     removed = [*(remove or ()), *_emptied(policy, http, texts_by_path)]
 

@@ -11,15 +11,14 @@ import asyncio
 import json
 import re
 import shutil
-import sys
 import tempfile
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
-from contextlib import aclosing, contextmanager, nullcontext
+from contextlib import aclosing, contextmanager
 from pathlib import Path
 from typing import IO, TypedDict
 
-from spillway.cli.frame.signals import interruptible
+from spillway.cli.input.opening import opened
 from spillway.cli.input.tenant_file import Entry, tenants_in
 from spillway.cli.output.printing import remark
 from spillway.cli.output.progress import Bar
@@ -89,10 +88,7 @@ def _copy_of(path: Path) -> Iterator[IO[bytes]]:
     InvalidArgument."""
     with tempfile.SpooledTemporaryFile(_COPY_IN_MEMORY_BYTES_MAX) as copy:
         try:
-            with (
-                interruptible(),
-                nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as source,
-            ):
+            with opened(path) as source:
                 shutil.copyfileobj(source, copy)
         except OSError as error:
             raise InvalidArgument("content", error.strerror or "it cannot be read") from None

@@ -11,13 +11,11 @@ import csv
 import io
 import json
 import re
-import sys
-from contextlib import nullcontext
 from pathlib import Path
 
-from spillway.cli.frame.signals import interruptible
 from spillway.cli.input import csv_rows
 from spillway.cli.input.files import Utf8Reader
+from spillway.cli.input.opening import opened
 from spillway.client.errors import InvalidArgument
 
 # Unquoted, these may separate columns. A bar does not, because ids such as "auth0|123" contain it.
@@ -32,10 +30,7 @@ def read_ids(path: str, column: str | None) -> list[str]:
     """Returns the ids in a file; - is standard input. With `column`, it is CSV with a header.
     Raises InvalidArgument."""
     try:
-        with (
-            interruptible(),
-            nullcontext(sys.stdin.buffer) if path == "-" else Path(path).open("rb") as source,
-        ):
+        with opened(Path(path)) as source:
             ids = (
                 _listed(Utf8Reader(source))
                 if column is None

@@ -3,12 +3,10 @@ file or from standard input. The values may be secrets, so errors never repeat t
 
 from __future__ import annotations
 
-import sys
-from contextlib import nullcontext
 from pathlib import Path
 
 import typer
-from spillway.cli.frame.signals import interruptible
+from spillway.cli.input.opening import opened
 
 # Far more than a node takes; it keeps a wrong file from being read whole.
 VALUE_BYTES_MAX = 64 << 10
@@ -83,10 +81,7 @@ def text_in(path: Path, option: str, bytes_max: int = VALUE_BYTES_MAX) -> str:
     from spillway.contract.files.text import text_of
 
     try:
-        with (
-            interruptible(),
-            nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file,
-        ):
+        with opened(path) as file:
             content = file.read(bytes_max + 1)
         return text_of(content).strip() if len(content) <= bytes_max else ""
     except OSError as error:

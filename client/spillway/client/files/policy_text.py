@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from spillway.client.errors import InvalidArgument
-from spillway.contract.files.text import parse_json, parse_toml, text_of
+from spillway.contract.files.text import parse_json, parse_toml, text_of, without_repeats
 
 _JSON = re.compile(r"\s*(\[\s*)?\{")  # no TOML begins like this
 # The fields that a response of the API may have beside the objects that were asked for.
@@ -87,11 +87,7 @@ class JsonObject(dict[str, Any]):
 def unique_pairs(pairs: list[tuple[str, Any]]) -> JsonObject:
     """Makes an object without its nulls, which mean that a key is not given. Raises ValueError for
     a repeated name, as TOML does."""
-    found: dict[str, Any] = {}
-    for name, value in pairs:
-        if name in found:
-            raise ValueError(f"{name!r} appears twice in one object")
-        found[name] = value
+    found = without_repeats(pairs)
     table = JsonObject({name: value for name, value in found.items() if value is not None})
     if len(table) < len(found):
         table.written = found

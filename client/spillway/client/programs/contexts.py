@@ -166,6 +166,8 @@ class Contexts:
                 with os.fdopen(number, "w") as file:
                     json.dump(self._data(), file, indent=2)
                     file.write("\n")
+                    file.flush()
+                    os.fsync(number)  # or a power cut could leave an empty file, without the tokens
                 Path(temporary).replace(self.path)
             except BaseException:
                 Path(temporary).unlink(missing_ok=True)

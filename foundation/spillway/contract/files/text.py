@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import re
 import tomllib
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -128,8 +129,19 @@ def parse_toml(text: str) -> dict[str, Any]:
     return found
 
 
+def without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Makes an object of JSON. Raises ValueError for a repeated key, as TOML does, because its
+    second value would silently replace the first."""
+    found = dict(pairs)
+    if len(found) < len(pairs):
+        [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise ValueError(f"the key {key[:100]!r} appears twice in one object; remove one")
+    return found
+
+
 def parse_json(text: str, **options: Any) -> Any:
     """Parses JSON. The `options` are those of json.loads. Raises ValueError."""
+    options.setdefault("object_pairs_hook", without_repeats)
     try:
         check_depth(text.encode(errors="replace"))
         return json.loads(text, parse_int=_integer, **options)

@@ -6,15 +6,13 @@ Exports contain secrets, so errors name places and never values.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from spillway.cli.frame.signals import interruptible
 from spillway.cli.input.csv_rows import rows
 from spillway.cli.input.files import Utf8Reader, values
+from spillway.cli.input.opening import opened
 from spillway.client.errors import InvalidArgument
 from spillway.importers.exports import Exported, objects_in
 from spillway.importers.segment_tenants import TenantFile
@@ -54,10 +52,7 @@ def _files(path: Path) -> list[Path]:
 def _values(path: Path) -> list[tuple[int, Any]]:
     """Returns the JSON values of a file with their lines, which are 0 if they are unknown."""
     try:
-        with (
-            interruptible(),
-            nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file,
-        ):
+        with opened(path) as file:
             return [
                 (line, value.parsed) for chunk in values(Utf8Reader(file)) for line, value in chunk
             ]
@@ -76,7 +71,7 @@ def read_tenant_file(path: Path) -> TenantFile:
 
 def _rows(path: Path) -> Iterator[tuple[int, str, str]]:
     try:
-        with path.open("rb") as file:
+        with opened(path) as file:
             found = [row for chunk in rows(Utf8Reader(file)) for row in chunk]
     except OSError as error:
         raise InvalidArgument(str(path), error.strerror or "it cannot be read") from None

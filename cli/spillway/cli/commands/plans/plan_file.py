@@ -7,12 +7,9 @@ such as NaN, which Python's parser would accept silently.
 from __future__ import annotations
 
 import json
-import sys
-from collections import Counter
-from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 
+from spillway.cli.input.opening import opened
 from spillway.client.errors import InvalidArgument
 from spillway.contract.files.text import parse_json, text_of
 
@@ -24,13 +21,11 @@ def read_plan(path: Path, fields: dict[str, str] | None = None) -> str:
     """Returns a file's JSON without white space, and with `fields` in place of its own. "-" is
     standard input. Raises InvalidArgument."""
     try:
-        with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
+        with opened(path) as file:
             content = file.read(FILE_BYTES_MAX + 1)
         if len(content) > FILE_BYTES_MAX:
             raise ValueError(f"has more than {FILE_BYTES_MAX >> 20} MiB, so it cannot be a plan")
-        plan = parse_json(
-            text_of(content), object_pairs_hook=_without_repeats, parse_constant=_refuse
-        )
+        plan = parse_json(text_of(content), parse_constant=_refuse)
         if fields and isinstance(plan, dict | list):  # a list is an export's rules, or its pages
             plan = (plan if isinstance(plan, dict) else {"rules": plan}) | fields
         text = json.dumps(plan, ensure_ascii=False, separators=(",", ":"))
@@ -51,12 +46,3 @@ def read_plan(path: Path, fields: dict[str, str] | None = None) -> str:
 
 def _refuse(constant: str) -> None:
     raise ValueError(f"{constant} is not JSON; write a number, or remove that key")
-
-
-def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Otherwise the second schema of an event would silently replace the first."""
-    found = dict(pairs)
-    if len(found) < len(pairs):
-        [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
-        raise ValueError(f"the key {key[:100]!r} appears twice in one object; remove one")
-    return found
