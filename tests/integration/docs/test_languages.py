@@ -20,7 +20,7 @@ pytestmark = pytest.mark.xdist_group("languages")
 HOW_TO_GET = {"npm": "see https://nodejs.org", "mvn": "see `make maven`"}
 OFFLINE = re.compile("ENOTFOUND|EAI_AGAIN|Unknown host|Temporary failure in name resolution")
 ENVIRONMENT = {
-    "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1",
+    "MAVEN_OPTS": f"{os.environ.get('MAVEN_OPTS', '')} -XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
     "NPM_CONFIG_AUDIT": "false",
     "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
 }

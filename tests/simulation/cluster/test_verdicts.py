@@ -20,6 +20,7 @@ def test_every_kind_of_action_is_offered_and_has_its_effect():
         assert counts[f"action {kind}"], kind
 
 
+@pytest.mark.long
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("owner", "name", "broken", "checker"),
