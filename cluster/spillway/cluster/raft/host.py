@@ -1133,6 +1133,7 @@ class RaftHost:
         between two ticks."""
         due = self._next_tick()
         if (seconds := due - self.clock.monotonic()) <= 0:
+            await asyncio.sleep(0)  # The last turn may not have yielded.
             return
         if self._alarm is None or due != self._alarm_at:
             self._cancel_alarm()

@@ -322,7 +322,7 @@ def test_one_destination_or_route_may_be_the_file(tmp_path: Path) -> None:
         ("x = ", "it is not TOML"),
         ("name = “d”", "it is not TOML"),
         ('name =\xa0"d"', "it is not TOML"),
-        ('{"name": "d", "name": "e"}', "it is not JSON: 'name'"),
+        ('{"name": "d", "name": "e"}', "it is not JSON: the key 'name'"),
         ('{"name": "d",}', "it is not JSON: "),
         ('{"name": "d", "attempts_max": 1.5}', "attempts_max: 1.5 is not a whole number"),
     ],

@@ -391,9 +391,12 @@ async def test_a_batch_stores_nothing_behind_a_record_that_may_be_sent_again(
 
 
 @pytest.mark.parametrize("lost", [False, True])
-async def test_a_record_that_is_under_way_when_its_token_is_revoked_is_in_doubt(lost: bool) -> None:
+async def test_a_record_that_is_under_way_when_its_token_is_revoked_is_in_doubt(
+    lost: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     """Either its stream is ended, or its answer is lost and the next stream is refused. A later
     record is certainly not stored."""
+    caplog.set_level("DEBUG", "spillway.client")
     async with serving() as (cluster, client), client.producer() as producer:
         (node,) = cluster.nodes.values()
         await producer.send("d", b"first")
@@ -403,9 +406,9 @@ async def test_a_record_that_is_under_way_when_its_token_is_revoked_is_in_doubt(
         with pytest.raises(PermissionDenied) as third:
             await producer.send("d", b"third")
         assert cluster.stored("d") == [b"first", b"second"]
-        assert isinstance(second.value, OutcomeUnknown) and not isinstance(
-            third.value, OutcomeUnknown
-        )
+        assert isinstance(second.value, OutcomeUnknown)
+        # If a write crosses the refusal, gRPC reports a broken connection in its place.
+        assert not isinstance(third.value, OutcomeUnknown) or "from Core" in caplog.text
 
 
 async def test_a_batch_with_refusals_reports_each() -> None:
