@@ -26,10 +26,26 @@ def node(*arguments, cwd=FOLDER, **options):
     )
 
 
+# These files repeat their tests for each destination. CI takes those with the largest overlays, and
+# one of each kind: with batches, with a login, with the tenant's own host, and without defaults.
+FOR_EACH_DESTINATION = "destinations.test.ts", "imported_mappings.test.ts"
+IN_CI = (
+    "braze,customerio,google-analytics-4,hubspot-actions,iterable,klaviyo,meta-conversions-actions,"
+    "microsoft-advertising,pipedrive,posthog,salesforce,slack-actions"
+)
+
+
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("file", sorted(path.name for path in FOLDER.glob("test/*.test.ts")))
-def test_typescript(file):
-    done = node("--test", "--test-reporter=dot", f"test/{file}")
+@pytest.mark.parametrize(
+    ("file", "is_whole_catalog"),
+    [
+        *((path.name, False) for path in sorted(FOLDER.glob("test/*.test.ts"))),
+        *(pytest.param(name, True, marks=pytest.mark.long) for name in FOR_EACH_DESTINATION),
+    ],
+)
+def test_typescript(file, is_whole_catalog):
+    environment = os.environ | ({} if is_whole_catalog else {"DESTINATIONS": IN_CI})
+    done = node("--test", "--test-reporter=dot", f"test/{file}", env=environment)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr
 
 

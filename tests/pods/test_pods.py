@@ -34,7 +34,7 @@ with_shared_cluster = pytest.mark.xdist_group("pods-shared")
 
 NAMESPACE = "queues"
 VALUES: Values = {
-    "shards": 8,
+    "shards": 4,
     "preStop": {"waitSeconds": 15, "settleSeconds": 1},
     "config": {"replace_after_seconds": 3600},
 }

@@ -28,6 +28,9 @@ from tests.counting import counting
 from tests.unit.broker.node_world import Context
 from tests.unit.broker.services import read_data
 
+# It computes for half a minute at a low priority, while other tests take the cores.
+pytestmark = pytest.mark.timeout(900)
+
 USUAL = 200
 PAGE = 20  # entries, so that a page is full with either size
 # A real core makes several million. On this slow one, a loop that never yields shows with little
