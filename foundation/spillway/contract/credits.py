@@ -165,7 +165,8 @@ class CreditSplitter[Node]:
     def remove(self, node: Node) -> None:
         """Notes that a node's stream has ended, which frees its unused credit. Does nothing if
         there is no such stream."""
-        self._accounts.pop(node, None)
+        if self._accounts.pop(node, None) is self._home:
+            self._home = None
 
     def prefer(self, nodes: Iterable[Node]) -> None:
         """Gives credit to these nodes only, because the others have nothing to lease. Credit that

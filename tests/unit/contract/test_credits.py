@@ -123,6 +123,15 @@ def test_a_busy_credit_stays_at_its_home_for_a_moment(seconds: float, in_a_row: 
     assert served == "a" * in_a_row + "b" * in_a_row + "c" * in_a_row
 
 
+def test_credit_finds_a_new_home_when_the_stream_of_its_home_has_ended() -> None:
+    nodes = Nodes(1, 1000, "abc")
+    assert served_by(nodes, "abc", 2, 0.0) == "aa"
+    nodes.plan()
+    nodes.splitter.remove("a")
+    nodes.messages["a"] = 0
+    assert served_by(nodes, "bc", 8, 0.0) == "b" * 8
+
+
 def test_credit_stays_at_a_loaded_node_that_takes_long_to_deliver() -> None:
     nodes = Nodes(1, 1000, "abc")
     nodes.splitter.responded(0.3)
