@@ -26,8 +26,8 @@ def node(*arguments, cwd=FOLDER, **options):
     )
 
 
-# These files repeat their tests for each destination. CI takes those with the largest overlays, and
-# one of each kind: with batches, with a login, with the tenant's own host, and without defaults.
+# These files repeat their tests for each destination. CI runs a sample that has each kind of
+# destination: with batches, with a login, with the tenant's own host, and without default mappings.
 FOR_EACH_DESTINATION = "destinations.test.ts", "imported_mappings.test.ts"
 IN_CI = (
     "braze,customerio,google-analytics-4,hubspot-actions,iterable,klaviyo,meta-conversions-actions,"

@@ -264,7 +264,7 @@ def test_a_recipe_is_connected_and_its_test_event_arrives(page, world, name):
         dialog.get_by_text("More options").click()  # a stand-in's host names neither
         dialog.get_by_label("AWS region").fill(REGION)
         dialog.get_by_label("AWS service").fill(tool.service)
-    if name == IN_CI[0]:
+    if name in ("slack", IN_CI[0]):
         expect(dialog).to_contain_text("From now on")
         inspect(page, "portal-form")
     allow(page, dialog) if name == "hubspot" else button(dialog, "Connect").click()

@@ -174,7 +174,8 @@ def _unquoted(characters: str, cells: list[str], line: str) -> str:
 
 
 def _refuse_units(number: int, cells: list[str], line: str) -> None:
-    """Ids and names have no unit, so such a row also has an empty cell."""
+    """Raises InvalidArgument for a row that names the columns' units. It must also have an empty
+    cell, as below the heading of an id, because a value such as "m" alone may be data."""
     if "" in cells and '"' not in line and all(map(_UNIT.fullmatch, filter(None, cells))):
         raise InvalidArgument(
             f"line {number}",

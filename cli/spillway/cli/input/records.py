@@ -135,7 +135,7 @@ def read(
 @contextmanager
 def _opened(path: Path | None) -> Iterator[Source]:
     """Opens a file, or standard input, without a buffer."""
-    if path is None or str(path) == "-":
+    if path is None:
         if sys.stdin.isatty():
             remark("type one message per line; Ctrl-D ends the input")
         yield getattr(sys.stdin.buffer, "raw", sys.stdin.buffer)

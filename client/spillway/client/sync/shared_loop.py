@@ -93,8 +93,8 @@ class SharedLoop(asyncio.SelectorEventLoop):
                 lock.acquire()
 
     def _read_from_self(self) -> None:
-        """Removes the byte that has woken the loop only when the work is done, because that takes
-        two system calls."""
+        """Postpones reading the socket that has woken the loop until the loop is about to sleep.
+        The read takes two system calls, which would delay the work that it was woken for."""
         self._sleep.before_sleep = super()._read_from_self  # type: ignore[misc]
 
     def _write_to_self(self) -> None:

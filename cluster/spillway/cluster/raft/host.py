@@ -211,7 +211,8 @@ class RaftHost:
 
         self.before_collect: Callable[[], Iterable[int] | None] = lambda: None
         """Is called after a turn has applied entries, and before it takes new commands. May return
-        groups that have some now. A turn that only follows other leaders leaves it out."""
+        groups that have some now. It is not called in a turn that only handles peers' frames, none
+        of which gives work to a group that this process leads."""
         self.removed: Callable[[int], None] = lambda group: None
         """Is called when a replica has ended and its log is durably gone. It must drop the group's
         state, durably. After a crash the owner does that itself for all groups that `ended`, before
@@ -1133,7 +1134,8 @@ class RaftHost:
         between two ticks."""
         due = self._next_tick()
         if (seconds := due - self.clock.monotonic()) <= 0:
-            await asyncio.sleep(0)  # The last turn may not have yielded.
+            # `run` does not yield after every turn, and would otherwise starve all other tasks.
+            await asyncio.sleep(0)
             return
         if self._alarm is None or due != self._alarm_at:
             self._cancel_alarm()

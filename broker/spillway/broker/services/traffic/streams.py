@@ -387,6 +387,7 @@ class QueueService:
         # A node of 0.8.0 would pass this on to its client, and then refuse that client's
         # settlements. Nodes never settle over a Lease stream, so they need not be told.
         greeting = b"" if self.peer else _TAKES_ACKS
+
         try:
             while True:
                 await buffer.wait(heartbeats.seconds)
@@ -394,6 +395,7 @@ class QueueService:
                     await asyncio.sleep(pause)
                 if buffer.is_exhausted:
                     break
+
                 frames = buffer.take_frames(acks.take_results)
                 rest = self.registry.rest_field(registration) + greeting
                 greeting = b""
@@ -404,6 +406,7 @@ class QueueService:
                 # CPU time.
                 if pause := self.registry.pause_after(registration, frames):
                     await asyncio.sleep(pause)
+
             # If a bad request has ended the stream, this raises its error for the client.
             if reader.done():
                 reader.result()

@@ -71,7 +71,8 @@ def read_tenant_file(path: Path) -> TenantFile:
 
 def _rows(path: Path) -> Iterator[tuple[int, str, str]]:
     try:
-        with opened(path) as file:
+        # This is never standard input, which the export may have used up already.
+        with path.open("rb") as file:
             found = [row for chunk in rows(Utf8Reader(file)) for row in chunk]
     except OSError as error:
         raise InvalidArgument(str(path), error.strerror or "it cannot be read") from None
