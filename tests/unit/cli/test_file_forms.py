@@ -185,6 +185,7 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("a;b\nx;4,00\nSumme;4,00", Form.TABLE, "line 3: .* sum"),
         ("id,weight,price\n,kg,$\nx,2,3", Form.TABLE, "line 2: .* units"),
         ("id;count\n;[-]\nx;2", Form.TABLE, "line 2: .* units"),
+        ("id,weight\n-,kg\n7,2.5", Form.TABLE, "line 2: .* units"),
         ('"a,""b"""\n"1,""2"""', Form.TABLE, "line 1: .* into one cell"),
         ("PK\x03\x04\x14\xff", Form.TABLE, "line 1: .* workbook"),
         ("a,b\n1,2\na,b\n3,4", Form.TABLE, "line 3: .* repeats the header"),

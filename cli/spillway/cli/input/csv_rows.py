@@ -28,6 +28,9 @@ _ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
 # As spreadsheets label the sum of the rows.
 _TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt|Totaal|Totale):?")
 _UNIT = re.compile(r"[(\[]?([-%$€£¥]|USD|EUR|GBP|[kcm]?[gml]|m?s|min|h|[kKMG]B|kWh)[)\]]?")
+_UNITS = (
+    "the row looks like the units of the columns; remove it, or put its values in double quotes"
+)
 # Maps words in the errors of `csv` to their causes.
 _CAUSES = {
     "end of data": "an opening quote is never closed",
@@ -101,7 +104,7 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
     title_end = lines.number if " " in first.strip() else None
 
     found = []
-    is_first = True
+    is_first, units_line = True, None
     for number, cells in records:
         if doubtful and (other := _unquoted(doubtful, cells, lines.latest)):
             raise InvalidArgument(
@@ -116,8 +119,13 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
                     "this may be a title, because an empty row follows it; remove the title, or "
                     "the empty row if this is the header",
                 )
-            if is_first:
-                _refuse_units(number, cells[: len(header)], lines.latest)
+            # A value such as "m" may be data. It is a unit if it stands above a number, or beside
+            # an empty cell, as below the heading of an id.
+            if units_line is not None and not _has_letters(cells):
+                raise InvalidArgument(f"line {units_line}", _UNITS)
+            units_line = number if is_first and _may_be_units(cells, lines.latest) else None
+            if units_line is not None and "" in cells[: len(header)]:
+                raise InvalidArgument(f"line {number}", _UNITS)
             title_end, is_first = None, False
             _refuse_total(number, cells, lines.latest)
             found.append((number, _row(number, header, cells, delimiter)))
@@ -173,24 +181,17 @@ def _unquoted(characters: str, cells: list[str], line: str) -> str:
     return ""
 
 
-def _refuse_units(number: int, cells: list[str], line: str) -> None:
-    """Raises InvalidArgument for a row that names the columns' units. It must also have an empty
-    cell, as below the heading of an id, because a value such as "m" alone may be data."""
-    if "" in cells and '"' not in line and all(map(_UNIT.fullmatch, filter(None, cells))):
-        raise InvalidArgument(
-            f"line {number}",
-            "the row looks like the units of the columns; remove it, or put its values in double "
-            "quotes",
-        )
+def _may_be_units(cells: list[str], line: str) -> bool:
+    return '"' not in line and all(map(_UNIT.fullmatch, filter(None, cells)))
+
+
+def _has_letters(cells: list[str]) -> bool:
+    return any(character.isalpha() for cell in cells for character in cell)
 
 
 def _refuse_total(number: int, cells: list[str], line: str) -> None:
     label, *sums = filter(None, cells)
-    if (
-        _TOTAL.fullmatch(label.strip())
-        and f'"{label}"' not in line
-        and not any(character.isalpha() for cell in sums for character in cell)
-    ):
+    if _TOTAL.fullmatch(label.strip()) and f'"{label}"' not in line and not _has_letters(sums):
         raise InvalidArgument(
             f"line {number}",
             f"the row looks like the sum of the others; remove it, or put {label} in double quotes",
