@@ -22,7 +22,7 @@ from spillway.cli import main
 from spillway.client.programs.connecting import OPTIONS, Option
 
 from tests.lanes import NICENESS, PROCESSES, Lane, Lanes, lane_of_process
-from tests.stages import only_compute
+from tests.stages import COMPUTING, only_compute
 
 # These checks stand outside the files of tests that import them.
 pytest.register_assert_rewrite("tests.promises.promises", "tests.web.segment_outage")
@@ -67,7 +67,11 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Each process imports all tests, so more processes than cores pay only if tests wait."""
     cores = len(os.sched_getaffinity(0))
-    return cores + 1 if only_compute(config) else cores * len(PROCESSES) // 2
+    if only_compute(config):
+        return cores + 1
+    stages = set(config.getoption("stage"))
+    needs_computing_lane = not stages or stages & COMPUTING
+    return cores * (len(PROCESSES) if needs_computing_lane else len(PROCESSES) - 1) // 2
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Lanes | None:

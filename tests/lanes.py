@@ -35,7 +35,7 @@ FOLDERS = {
     Lane.COMPUTING: ("simulation", "properties", "fuzz", "unit", "scenarios"),
 }
 # The lanes of the processes gw0, gw1, ... Together, these five keep two cores busy.
-PROCESSES = (Lane.LOADED, Lane.COMPUTING, Lane.WAITING, Lane.LOADED, Lane.WAITING)
+PROCESSES = (Lane.LOADED, Lane.WAITING, Lane.LOADED, Lane.WAITING, Lane.COMPUTING)
 
 
 def lane_of_process(worker: str) -> Lane:
