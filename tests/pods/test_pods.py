@@ -203,7 +203,8 @@ def test_a_release_with_tls_and_tokens(
     nodes, dispatchers and web pods, and events go through them without any command in a pod. Nodes
     know each other by their certificates, and clients have certificates and tokens. The release's
     own commands, `helm test` and the stop hook work. Clients without a token or without TLS are
-    refused. Web pods also work with HTTPS and a stored token. Another node can join."""
+    refused. Web pods also work with HTTPS and a stored token. Another node can join, and a pod can
+    be replaced."""
     clients, peers = trustme.CA(), trustme.CA()
     domain = f"{NAMESPACE}.svc.cluster.local"
     values: Values = {
@@ -263,7 +264,7 @@ def test_a_release_with_tls_and_tokens(
         code, said = running.run(find(running.objects, "Pod"))
         assert code == 0 and "produced, leased and acknowledged" in said, said
         first = running.pods["queue-spillway-0"]
-        assert len(status(first)["nodes"]) == 3
+        check_placement_and_files(first)
         command = [SPILLWAY, "status"]
         for change, code in (
             ("SPILLWAY_TOKEN_FILE=", 5),
@@ -303,10 +304,10 @@ def test_a_release_with_tls_and_tokens(
             ),
             "it has its share",
         )
-        hook, code = running.stop("queue-spillway-1")
-        assert (hook.returncode, code) == (0, 0), hook
+        replace_pod(running, "queue-spillway-1")
 
 
+@pytest.mark.long
 @with_own_cluster
 def test_an_event_goes_through_the_bridge(
     tmp_path_factory: pytest.TempPathFactory, image: Image
@@ -361,6 +362,33 @@ def test_an_event_goes_through_the_bridge(
             block_until(lambda: arrivals() == [["braze", "of-acme", "ada", "Paid"]])
         hook, code = running.stop(bridge.name)
         assert (hook.returncode, code) == (0, 0), bridge.container.text()
+
+
+def check_placement_and_files(pod: Pod) -> None:
+    """Three nodes have found each other by the pods' names, and can write only to their volumes."""
+    nodes = f"queue-spillway-nodes.{NAMESPACE}.svc.cluster.local"
+    assert {n["id"]: (n["zone"], n["host"], n["address"]) for n in status(pod)["nodes"]} == {
+        f"queue-spillway-{i}": (f"zone-{i}", f"machine-{i}", f"queue-spillway-{i}.{nodes}:7070")
+        for i in range(3)
+    }
+    write = "id -u; touch /opt/x /etc/x; touch /tmp/x /var/lib/spillway/x && echo written"
+    tried = pod.container.execute(["sh", "-c", write], 10)
+    assert tried.stdout.split() == ["10001", "written"], tried
+    assert tried.stderr.count("Read-only file system") == 2, tried
+
+
+def replace_pod(running: Kubelet, name: str) -> None:
+    """Replaces a node's pod by one at another address, as a rolling upgrade does. The stop hook
+    waits for the others, and the new pod and the others find each other by its name."""
+    before = running.pods[name].address
+    hook, code = running.stop(name)
+    assert (hook.returncode, code) == (0, 0) and f"node {name} can be stopped" in hook.stdout, hook
+    running.await_ready(pod := running.start(name))
+    assert pod.address != before
+    block_until(
+        lambda: status(running.pods["queue-spillway-0"]).get("problems") == [], "the others see it"
+    )
+    assert running.probe(pod, "livenessProbe") == "SERVING"
 
 
 def bearer_of(running: Kubelet, name: str) -> dict[str, str]:
@@ -444,35 +472,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, image: Image) -> Iterator[
         yield running
 
 
-@with_shared_cluster
-def test_a_release_boots_and_its_test_passes(cluster: Kubelet) -> None:
-    """Three nodes find each other by the pods' names, and `helm test` passes as rendered. Pods can
-    write only to their volumes."""
-    code, said = cluster.run(find(cluster.objects, "Pod"))
-    assert code == 0 and "produced, leased and acknowledged" in said, said
-    assert all_alive(cluster)
-    first = cluster.pods["queue-spillway-0"]
-    found = status(first)
-    assert {n["id"]: (n["zone"], n["host"]) for n in found["nodes"]} == {
-        f"queue-spillway-{i}": (f"zone-{i}", f"machine-{i}") for i in range(3)
-    }
-    assert {n["address"] for n in found["nodes"]} == {
-        f"queue-spillway-{i}.queue-spillway-nodes.queues.svc.cluster.local:7070" for i in range(3)
-    }
-    tried = first.container.execute(
-        [
-            "sh",
-            "-c",
-            "id -u; touch /opt/x /etc/x; touch /tmp/x /var/lib/spillway/x && echo written",
-        ],
-        10,
-    )
-    assert (
-        tried.stdout.split() == ["10001", "written"]
-        and tried.stderr.count("Read-only file system") == 2
-    ), tried
-
-
+@pytest.mark.long
 @with_shared_cluster
 def test_a_message_goes_through_a_web_pod(cluster: Kubelet) -> None:
     """A web pod passes its probes, serves callers of its service and of `kubectl port-forward`, and
@@ -494,36 +494,18 @@ def test_a_message_goes_through_a_web_pod(cluster: Kubelet) -> None:
     assert (hook.returncode, code) == (0, 0), hook
 
 
+@pytest.mark.long
 @with_shared_cluster
-def test_a_pod_is_replaced_by_one_at_another_address(cluster: Kubelet) -> None:
-    """A pod can be replaced by one at another address, as in a rolling upgrade. The stop hook waits
-    for the others, and the node hands over its leaderships. The new pod and the others find each
-    other by its name, and stored messages are still there."""
-    pods = cluster.pods
-    done(
-        pods["queue-spillway-0"],
-        "produce",
-        "orders",
-        "--tenant",
-        "acme",
-        "--key",
-        "k",
-        stdin="".join(f"{n}\n" for n in range(50)),
-    )
+def test_each_pod_is_replaced_in_turn(cluster: Kubelet) -> None:
+    """Stored messages outlast a rolling upgrade."""
+    pods, numbers = cluster.pods, [str(n) for n in range(50)]
+    produce = "produce", "orders", "--tenant", "acme", "--key", "k"
+    done(pods["queue-spillway-0"], *produce, stdin="\n".join(numbers))
     for name in cluster.replicas():
-        before = pods[name].address
-        hook, code = cluster.stop(name)
-        assert hook.returncode == 0 and f"node {name} can be stopped" in hook.stdout, hook
-        assert code == 0
-        pod = cluster.start(name)
-        cluster.await_ready(pod)
-        assert pod.address != before
-        block_until(
-            lambda: status(pods["queue-spillway-0"]).get("problems") == [], "the others see it"
-        )
+        replace_pod(cluster, name)
     assert all_alive(cluster)
     got = done(pods["queue-spillway-1"], "consume", "orders", "--count", "50", "--idle", "30s")
-    assert got.split() == [str(n) for n in range(50)]
+    assert got.split() == numbers
 
 
 @pytest.mark.long
