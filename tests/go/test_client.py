@@ -99,6 +99,7 @@ def test_the_page_works_in_a_module_of_ones_own(tmp_path):
     ), done.stderr
 
 
+@pytest.mark.long
 def test_one_line_decides_the_import_path(tmp_path):
     checkout(tmp_path)
     shutil.rmtree(tmp_path / ".git", ignore_errors=True)

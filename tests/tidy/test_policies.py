@@ -162,7 +162,7 @@ LINES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_new_field_takes_three_lines(tmp_path: Path) -> None:
     """A new field takes one line in each of the files above. This adds a duration, a number and a
     switch, and then everything knows them."""

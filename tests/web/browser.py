@@ -142,12 +142,15 @@ def photograph(page, name):
         )
 
 
-def inspect(page, name):
+def inspect(page, name, dark=False):
     """Photographs a page on each screen. It must fit, and axe-core must find nothing serious; for
-    phones only the layout differs."""
+    phones only the layout differs. All pages share their colours, so without `dark`, the dark ones
+    count as a variant."""
     if not page.evaluate("'axe' in window"):
         page.evaluate(Axe().axe_script)
     for screen, (width, scheme) in SCREENS.items():
+        if scheme == "dark" and not (dark or _wants_variants()):
+            continue
         page.set_viewport_size({"width": width, "height": 800})
         page.emulate_media(color_scheme=scheme)
         page.wait_for_function(
@@ -175,8 +178,12 @@ def inspect(page, name):
 def inspect_variant(page, name):
     """Inspects another state of a page or dialog, whose parts `inspect` sees elsewhere. That is
     left to runs with long tests, such as `make test-all`."""
-    if os.environ.get("INSPECT_VARIANTS") or os.environ.get("SCREENSHOTS"):
+    if _wants_variants():
         inspect(page, name)
+
+
+def _wants_variants():
+    return os.environ.get("INSPECT_VARIANTS") or os.environ.get("SCREENSHOTS")
 
 
 def stays_text(page, text):

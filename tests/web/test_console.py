@@ -126,7 +126,7 @@ def test_every_page_fits_its_screen_and_is_accessible(page):
         page.visit(name, **scope)
         shows(page, text)
         expect(page.get_by_role("alert")).to_have_count(0)
-        inspect(page, title)
+        inspect(page, title, dark=True)
     for scheme, background in (("light", "rgb(244, 246, 248)"), ("dark", "rgb(15, 20, 26)")):
         page.emulate_media(color_scheme=scheme)
         expect(page.locator("body")).to_have_css("background-color", background)
@@ -275,6 +275,7 @@ def test_a_queue_is_found_by_name_and_long_payloads_are_cut(page, server):
     assert tenant < key, "names that are written from right to left must not change places"
 
 
+@pytest.mark.long
 def test_trouble_is_told_once_and_goes_when_it_is_over(own_page):
     page = own_page
     page.visit("show", destination="nowhere")

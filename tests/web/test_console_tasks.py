@@ -294,6 +294,7 @@ def unsealed(browser, tmp_path):
         yield page, hub
 
 
+@pytest.mark.long
 def test_a_destination_is_made_from_a_recipe_and_edited_and_its_mapping_is_tried(unsealed):
     page, server = unsealed
 
@@ -626,6 +627,7 @@ def test_customers_are_listed_by_prefix_in_pages_also_one_without_subscriptions(
     server.call("DeleteRoute", source="optional")
 
 
+@pytest.mark.long
 def test_a_destination_is_offered_on_a_new_route_and_taken_back(page, server):
     def targets():
         routes = server.call("ListRoutes")["routes"]
@@ -790,6 +792,7 @@ def test_an_event_lists_the_tool_whose_subscription_left_it_out(page, server):
     inspect(page, "event-not-chosen")
 
 
+@pytest.mark.long
 def test_forms_ask_for_what_a_destination_declares_and_for_the_names_of_events(page, server):
     def stored():
         values = server.call("GetTenant", destination="pager", tenant="wayne")["tenant"]["http"][

@@ -139,7 +139,7 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
         ]
     )
     in_its_words(page)
-    inspect(page, "portal")
+    inspect(page, "portal", dark=True)
 
     for name in ("crm", "hooks", "analytics"):
         follow(page, name)
@@ -156,7 +156,7 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
         if name != "analytics":
             follow(page, "Destinations")
     shows(page, "3 failed events")
-    inspect(page, "portal-destination")
+    inspect(page, "portal-destination", dark=True)
     follow(page, "acme-8")
     shows(page, '"order": 8')
     expect(page.locator("section h2")).to_have_text(
@@ -527,6 +527,7 @@ def test_choosing_events_keeps_the_backlog_unless_the_customer_says_otherwise(pa
     block_until(lambda: waiting() == 1)
 
 
+@pytest.mark.long
 def test_a_customer_learns_which_setting_drops_its_events_and_is_not_alarmed_by_a_picky_tool(
     page, server
 ):
@@ -658,6 +659,7 @@ def test_a_missing_value_is_named_in_plain_words(page, server, name, http):
     in_its_words(page)
 
 
+@pytest.mark.long
 def test_an_outage_of_a_relay_is_shown_as_the_operators(page, server):
     name, (unused_port,) = "relayed", free_ports(1)
     http = {"url": f"http://127.0.0.1:{unused_port}", "allow_private_addresses": True}
@@ -791,6 +793,7 @@ def test_the_gallery_is_narrowed_by_a_category_or_by_a_search_of_all_of_them(pag
     shows(page, "Track calls, as events")
 
 
+@pytest.mark.long
 def test_a_form_stores_the_defaults_that_it_shows_but_an_edit_adds_none(page, server):
     (name,), dialog = offer_described(server, "chooser", 1), page.get_by_role("dialog")
     enter(page, server, "newcomer", destinations=[name, "chooser"])

@@ -317,6 +317,7 @@ IMPORTED = {
 }
 
 
+@pytest.mark.long
 def test_an_edit_keeps_the_rest_of_an_imported_mapping_and_a_colleagues_change(page, world):
     hub = world.server
     http = {"values": {"api_key": "key"}, "mappings": json.dumps([IMPORTED])}

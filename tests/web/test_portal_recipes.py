@@ -338,6 +338,7 @@ def test_a_wrong_key_is_not_called_connected_and_is_mended_without_showing_secre
     assert "key-of-acme" not in page.content()
 
 
+@pytest.mark.long
 def test_a_revoked_login_is_given_again_and_the_backlog_flows(page, world):
     dialog = page.get_by_role("dialog")
     subscribe(world, "umbrella", hubspot={})
@@ -356,6 +357,7 @@ def test_a_revoked_login_is_given_again_and_the_backlog_flows(page, world):
     block_until(lambda: "ada@example.com" in world.tools["hubspot"].taken)
 
 
+@pytest.mark.long
 def test_what_an_import_has_left_out_stays_until_the_login_has_succeeded(page, world):
     def described():
         found = world.server.call("DescribeTenant", tenant="moved", destinations=["hubspot"])
@@ -376,6 +378,7 @@ def test_what_an_import_has_left_out_stays_until_the_login_has_succeeded(page, w
     assert described()["subscribed"] and not described()["not_imported"]
 
 
+@pytest.mark.long
 def test_slack_has_one_list_of_events_and_needs_a_name_in_it(page, world):
     arrivals = world.tools["slack"].arrivals
     arrivals.clear()  # the stand-in takes each text once, and all test events have the same
@@ -477,6 +480,7 @@ def test_nothing_is_up_to_date_while_it_lacks_settings_or_skips_all_events(page,
     assert "hooli-viewed" not in world.tools["crm"].taken
 
 
+@pytest.mark.long
 def test_a_customer_reads_its_log_and_skips_the_event_that_holds_up_a_user(page, world):
     rows, taken = page.locator(".log tbody tr"), world.tools["crm"].taken
     subscribe(

@@ -144,7 +144,7 @@ def test_a_customer_sends_an_event_sees_its_violation_and_hides_a_field(page, hu
     dialog.get_by_label("Fields to hash", exact=True).fill("userId")
     dialog.get_by_label("Add to fields to drop").select_option("properties.email")
     expect(dialog).to_contain_text("drops 1 field")
-    inspect(page, "portal-hide-fields")
+    inspect(page, "portal-hide-fields", dark=True)
     button(dialog, "Save").click()
     expect(dialog).to_contain_text("Saved")
     button(dialog, "Close").click()
@@ -284,6 +284,7 @@ def test_a_customer_skips_a_held_event_and_a_corrected_plan_releases_the_other(p
     block_until(lambda: names_at("hooks") == ["Order Completed", "Signed Out"])
 
 
+@pytest.mark.long
 def test_every_page_says_why_an_event_is_held(page, hub):
     why = "“properties.total” must be a number, but is a string."
     add_customer(hub, "wonka")
@@ -381,6 +382,7 @@ def test_a_customer_keeps_the_operators_rules_when_it_changes_its_own(page, hub)
         assert dropped() == [r"a\,b", "context.ip", *own]
 
 
+@pytest.mark.long
 def test_an_operator_rotates_a_key_and_sees_live_events_and_usage(page, hub):
     def status_with(key):
         return hub.request("/v1/track", {"event": "Signed Up", "userId": "ada"}, token=key)[0]
@@ -417,6 +419,7 @@ def test_an_operator_rotates_a_key_and_sees_live_events_and_usage(page, hub):
     inspect(page, "usage")
 
 
+@pytest.mark.long
 def test_a_customer_names_and_limits_its_key_within_the_operators_limit(page, hub):
     add_customer(hub, "soylent")
     imported = {"tenant": "soylent", "source": "events", "secret": "k3v9x0q2mz"}
@@ -489,6 +492,7 @@ def test_the_history_of_a_tenant_leaves_out_the_archive(page, hub):
     assert page.evaluate(summed, [{"destination": "jobs", "http": False}]) == ["jobs"]
 
 
+@pytest.mark.long
 def test_the_page_of_an_endpoint_has_only_its_own_failures(page, hub):
     def outcomes():
         return {one["outcome"] for one in hub.call("ListDeliveries", tenant="duff")["deliveries"]}
@@ -526,6 +530,7 @@ def test_the_page_of_an_endpoint_has_only_its_own_failures(page, hub):
     check_first_endpoint()
 
 
+@pytest.mark.long
 def test_a_warehouse_accounts_for_its_events_and_offers_to_reload_them(page, hub):
     def send(*events):
         batch = [

@@ -148,6 +148,7 @@ def test_a_worker_that_restarts_at_another_node_gets_its_message_again(server):
     ]
 
 
+@pytest.mark.long
 def test_callers_that_only_repeat_lose_and_reorder_nothing_while_each_node_is_killed(server):
     done, sent, handled = threading.Event(), [0], defaultdict(list)
 

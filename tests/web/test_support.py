@@ -162,6 +162,7 @@ def test_support_finds_a_user_by_its_id_alone_and_resends_its_event(page, hub):
     assert funnel(page)["Dead-lettered"] == 1
 
 
+@pytest.mark.long
 def test_support_finds_a_user_at_a_customer_or_at_all_that_have_it(page, hub):
     page.visit(token=hub.support)
     search(page, "initech bob")
@@ -259,6 +260,7 @@ def test_support_and_customers_skip_a_blocking_event_where_they_see_it(page, hub
     in_its_words(page)
 
 
+@pytest.mark.long
 def test_a_search_says_that_it_is_incomplete(page, hub):
     send(
         hub, "acme", [("busy", f"busy-{n}", {"event": "Viewed", "userId": "b"}) for n in range(51)]
@@ -344,6 +346,7 @@ def test_a_search_at_a_customer_covers_its_sources_and_no_namesake(page, hub):
     expect(page.get_by_label("Current source")).to_have_value("dev")
 
 
+@pytest.mark.long
 def test_endpoints_are_listed_by_url_and_by_a_description_that_the_customer_edits(page, hub):
     enter(page, hub, "initech")
     # Only the operator may read the path of a URL that it has set.

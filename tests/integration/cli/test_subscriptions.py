@@ -247,6 +247,7 @@ def test_the_page_switches_tools_by_command_file_and_http(spillway, admin, serve
     spillway("route", "delete", "track")
 
 
+@pytest.mark.long
 def test_a_route_with_more_tools_than_could_get_all_events(spillway, admin, server):
     """It survives an export, and texts about it stay short. A file of many calls is checked whole,
     and keeps stored filters."""

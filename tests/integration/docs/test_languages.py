@@ -37,7 +37,10 @@ def address(tmp_path_factory):
         nodes.end()
 
 
-@pytest.mark.parametrize(("language", "tool"), [("typescript", "npm"), ("java", "mvn")])
+@pytest.mark.parametrize(
+    ("language", "tool"),
+    [("typescript", "npm"), pytest.param("java", "mvn", marks=pytest.mark.long)],
+)
 def test_one_command_generates_builds_and_runs(address, tmp_path, language, tool):
     found = list(blocks(ROOT / "docs" / "build/languages.md"))
     command, loop = next(

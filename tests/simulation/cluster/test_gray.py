@@ -13,7 +13,7 @@ from tests.simulation.cluster.violation import Violation
     "plot",
     [
         Plot("slow disk", hits_meta_leader=True, another_dies=True),
-        Plot("slow link", processes=2),
+        pytest.param(Plot("slow link", processes=2), marks=pytest.mark.long),
         pytest.param(Plot("little CPU"), marks=pytest.mark.long),
         pytest.param(Plot("one-way cut"), marks=pytest.mark.long),
         Plot(UNNOTICED_CUT),

@@ -16,7 +16,7 @@ from spillway.dispatcher.engine.slots import Slots
 from tests.simulation.priced.measuring import Setting, measure
 from tests.simulation.priced.rows import ROWS, alone, row
 
-# The row `all` computes for a minute at a low priority, while other tests' nodes take the cores.
+# The row `all` computes for up to a minute, while other tests' nodes take the cores.
 pytestmark = pytest.mark.timeout(900)
 
 ONE, THREE = Setting(nodes=1), Setting(nodes=3)
@@ -55,17 +55,17 @@ MUTANTS = {  # each with the row that shows it
 }
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.slow if name == "all" else pytest.mark.long)
-        for name in ROWS
-    ],
-)
+@pytest.mark.slow
+def test_no_kind_of_noisy_neighbour_delays_quiet_customers_on_one_node():
+    found = row("all", ONE)
+    assert not found.missed, str(found)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ROWS)
 def test_no_noisy_neighbour_delays_quiet_customers(name):
     """A row has as many nodes as its mutant. The others have one, which takes half the time, and
-    meet three nodes in the row `all`. CI runs only that row, which has every kind of troublemaker.
-    `make sim-priced` runs every row with both."""
+    meet three nodes in the row `all`. `make sim-priced` runs every row with both."""
     nodes = next((setting.nodes for shown, setting, *_ in MUTANTS.values() if shown == name), 1)
     found = row(name, Setting(nodes))
     assert not found.missed, str(found)

@@ -11,7 +11,7 @@ import json
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -77,13 +77,15 @@ def group_of(known: Known) -> pytest.MarkDecorator:
     return pytest.mark.xdist_group(f"at-{known.version}")
 
 
-def since(level: int) -> pytest.MarkDecorator:
-    """Runs a test for each release from a feature level on, as its argument `known`."""
+def since(level: int, between: Sequence[pytest.MarkDecorator] = ()) -> pytest.MarkDecorator:
+    """Runs a test for each release from a feature level on, as its argument `known`. All but the
+    oldest and the newest of them get the marks `between`."""
+    releases = [one for one in RELEASES if one.level >= level]
+    marks = dict.fromkeys((one.version for one in releases[1:-1]), between)
     return pytest.mark.parametrize(
         "known",
         [
-            pytest.param(one, id=one.version, marks=group_of(one))
-            for one in RELEASES
-            if one.level >= level
+            pytest.param(one, id=one.version, marks=[group_of(one), *marks.get(one.version, ())])
+            for one in releases
         ],
     )

@@ -92,7 +92,8 @@ async def test_data_directories_open_whole(
                 await Part(site, client, PARTS[0], notes).colocate()
 
 
-@since(3)  # the first one with backups
+# Backups came with level 3. CI opens the rows of every release above, so it restores only the ends.
+@since(3, between=[pytest.mark.long])
 async def test_a_backup_is_restored_whole(known: Known, tmp_path: Path) -> None:
     notes = unpack(known, "one-node", tmp_path)
     async with installed(known, tmp_path, 1, clock_of(notes)) as site:
