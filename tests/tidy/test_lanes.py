@@ -3,7 +3,7 @@
 from collections import deque
 from types import SimpleNamespace
 
-from tests.lanes import Lanes
+from tests.lanes import PROCESSES, Lane, Lanes
 
 
 class Process:
@@ -17,8 +17,9 @@ class Process:
 
 
 def play(tests):
-    """Returns the tests that each of three processes runs."""
-    processes = [Process(f"gw{number}") for number in range(3)]
+    """Returns the tests that each of three processes runs, one of each lane."""
+    kinds = Lane.LOADED, Lane.COMPUTING, Lane.WAITING
+    processes = [Process(f"gw{PROCESSES.index(kind)}") for kind in kinds]
     option = SimpleNamespace(loadscopereorder=True)
     lanes = Lanes(SimpleNamespace(getvalue=lambda _: ["3*popen"], option=option), None)
     for process in processes:
