@@ -478,15 +478,12 @@ def _finished(description: pb.FoundMessage, shard_missing: bool) -> pb.FoundMess
     last = description.delivery
     description.fate = _FINAL_FATES.get(last.outcome, description.fate)
     description.event_name = description.event_name or last.event_name
-    if not description.fate:
+    if not description.fate and shard_missing:
+        # Even after a successful attempt, the acknowledgement may not have reached the shard.
+        description.fate = pb.MESSAGE_FATE_NO_QUORUM
+    elif not description.fate:
         delivered = any(attempt.outcome == OUTCOME_ACK for attempt in description.attempts)
-        description.fate = (
-            pb.MESSAGE_FATE_DELIVERED
-            if delivered
-            else pb.MESSAGE_FATE_NO_QUORUM
-            if shard_missing
-            else pb.MESSAGE_FATE_GONE
-        )
+        description.fate = pb.MESSAGE_FATE_DELIVERED if delivered else pb.MESSAGE_FATE_GONE
     if description.fate not in STORED:
         # The attempt that delivered the copy is not a failed one.
         logged = last.attempts - (last.outcome == deliveries_pb2.DELIVERY_OUTCOME_DELIVERED)

@@ -526,9 +526,11 @@ async def test_another_leader_shows_a_link_what_is_offered(world: World) -> None
     )
 
 
-@pytest.mark.parametrize("leader", [None, "n2"])
+@pytest.mark.parametrize(
+    ("leader", "outcome"), [(None, OUTCOME_RETRY), ("n2", OUTCOME_RETRY), (None, OUTCOME_ACK)]
+)
 async def test_a_shard_that_does_not_respond_is_named(
-    world: World, monkeypatch: pytest.MonkeyPatch, leader: str | None
+    world: World, monkeypatch: pytest.MonkeyPatch, leader: str | None, outcome: int
 ) -> None:
     monkeypatch.setattr(search_module, "RETRY_SECONDS", 0.0)
     here = shard_of_tenant(b"e\0t", 2)
@@ -537,7 +539,7 @@ async def test_a_shard_that_does_not_respond_is_named(
         for wanted in (True, False)
     )
     _, sequence = await put(world, near, far)
-    await attempt(world, far, sequence, OUTCOME_RETRY)
+    await attempt(world, far, sequence, outcome)
     asked = service(
         world, {here: "n1", 3 - here: leader}, {"n2": Peer({"SearchMessages": Unavailable("down")})}
     )
