@@ -26,7 +26,10 @@ _DECLARED = re.compile(r"sep=(.)\n")  # the first line in which Excel is told th
 TYPE_LINE = re.compile(r"#TYPE \S+\n")  # Windows PowerShell writes this above the header
 _ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
 # As spreadsheets label the sum of the rows.
-_TOTAL = re.compile(r"(Total|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt|Totaal|Totale):?")
+_TOTAL = re.compile(
+    r"(Totals?|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt(ergebnis|summe)?|Ergebnis|Totaal"
+    r"|Eindtotaal|Totale( complessivo)?|Total (général|general|Geral))( \(\d[^)]*\))?:?"
+)
 _UNIT = re.compile(r"[(\[]?([-%$€£¥]|USD|EUR|GBP|[kcm]?[gml]|m?s|min|h|[kKMG]B|kWh)[)\]]?")
 _UNITS = (
     "the row looks like the units of the columns; remove it, or put its values in double quotes"
@@ -205,7 +208,11 @@ def _header(number: int, cells: list[str]) -> list[str]:
     seen = set()
     for place, name in enumerate(names, 1):
         if not name:
-            raise InvalidArgument(f"line {number}", f"column {place} of the header has no name")
+            raise InvalidArgument(
+                f"line {number}",
+                f"column {place} of the header has no name; give it one, or remove this line if it "
+                "is a title",
+            )
         if name in seen:
             raise InvalidArgument(f"line {number}", f"the header has {name!r} twice")
         seen.add(name)
