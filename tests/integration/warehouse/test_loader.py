@@ -394,18 +394,22 @@ async def test_values_of_a_busy_table_are_reported_until_their_column_is_filled(
 
 @only_postgres
 async def test_a_sync_that_fails_after_a_commit_reports_its_violations(hub, monkeypatch):
-    async def fail_after_loading(self, until_ms):
+    async def fail_after_loading(self, until_ms, run=sync.Sync.run):
+        finished = await run(self, until_ms)
         if self.events:
             raise sync.WarehouseError("disconnected")
-        return True
+        return finished
 
-    monkeypatch.setattr(sync.Sync, "_merge_users", fail_after_loading)
+    async def are_reported():  # A sync that runs out of time leaves an event to the next one.
+        violations = (await hub.admin.violations(hub.name)).violations
+        return {one.field: one.count for one in violations}.get("note") == 2
+
+    monkeypatch.setattr(sync.Sync, "run", fail_after_loading)
     await hub.admin.set_plan(hub.name, json.dumps({"events": {"Paid": {"required": ["note"]}}}))
     await hub.history(1, 2)
     await hub.connect(since="2020-01-01")
     await hub.answered(lambda answer: answer == "disconnected")
-    violations = (await hub.admin.violations(hub.name)).violations
-    assert {one.field: one.count for one in violations}["note"] == 2
+    await until(are_reported)
 
 
 @postgres_in_ci
