@@ -185,6 +185,13 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("a;b\nx;4,00\nSumme;4,00", Form.TABLE, "line 3: .* sum"),
         ("a;b\nx;4\nGesamtergebnis;4", Form.TABLE, "line 3: .* sum"),
         ("a,b\nx,4\nTotal (1 record),4", Form.TABLE, "line 3: .* sum"),
+        ('"a","b"\n"x","4"\n"Total","4"', Form.TABLE, "line 3: .* sum"),
+        ("a,b,c\nx,1,5\ny,2,7\n,,12\n,,\n", Form.TABLE, "line 4: .* sum"),
+        ("a;b\nx;1.000,5\ny;2\nz;0,25\nRazem;1.002,75", Form.TABLE, "line 5: .* sum"),
+        ('a,b,c\n1,x,$900.00\n2,y,$300.50\nAll,,"$1,200.50"', Form.TABLE, "line 4: .* sum"),
+        ("t,a,b\nUTC,degrees_north,m s-1\n2030-01-01,5.5,-2", Form.TABLE, "line 2: .* units"),
+        ('"a","b"\n"no.","EUR"\n"1","2"', Form.TABLE, "line 2: .* units"),
+        ("Orders,May\nid,price\n1,2", Form.TABLE, "line 2: .* second header"),
         ("Orders,,May\na,b,c\n1,2,3", Form.TABLE, "line 1: .* title"),
         ("id,weight,price\n,kg,$\nx,2,3", Form.TABLE, "line 2: .* units"),
         ("id;count\n;[-]\nx;2", Form.TABLE, "line 2: .* units"),
@@ -209,9 +216,11 @@ def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) ->
     ("content", "wanted"),
     [
         ('"a, b";c\n1,5;2', {"a, b": "1,5", "c": "2"}),
-        ('a b,c\n"Total",2\n\n', {"a b": "Total", "c": "2"}),
+        ('a b,c\n"Total","2"\n\n', {"a b": "Total", "c": "2"}),
         ("sex,size\nm,l", {"sex": "m", "size": "l"}),
-        ('id,unit\n,"kg"', {"id": "", "unit": "kg"}),
+        ('"\t\n a",b\n1,2', {"a": "1", "b": "2"}),
+        ('"a\nb";c\n1;2', {"a\nb": "1", "c": "2"}),
+        ("id,unit\n,kg", {"id": "", "unit": "kg"}),
         ("a,b\n\nTotal,Paris", {"a": "Total", "b": "Paris"}),
         ('a\t"b;c"\n1\t2', {"a": "1", "b;c": "2"}),
         ("a's;'b'\n'1;2'", {"a's": "'1", "'b'": "2'"}),
@@ -227,6 +236,26 @@ def test_only_the_header_decides_the_delimiter(
     """Neither quoted names nor the values have a say."""
     (file := tmp_path / "file").write_text(content)
     assert [json.loads(one.payload) for one in records(file, Form.TABLE, {})] == [wanted]
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "a,b x,1 y,2 z,3",
+        "a,b w,1 x,1 y,1 z,3 zz,1",
+        "id,b 1,1 2,1 3,1 4,3",
+        'a,b x,1 y,2 "","3"',
+        "a,b x,0 y,0 z,0 ,0",
+        "a,b -,- 1,2",
+        "a,b,c x,NA,NA y,1,2",
+        "key,value colour,red size,3",
+    ],
+)
+def test_data_that_resembles_units_or_a_total_is_read(content: str, tmp_path: Path) -> None:
+    (file := tmp_path / "file").write_text(content.replace(" ", "\n"))
+    assert [json.loads(one.payload) for one in records(file, Form.TABLE, {})] == list(
+        csv.DictReader(content.split())
+    )
 
 
 def test_rounded_ids_are_refused_before_they_make_rows_duplicates(tmp_path: Path) -> None:

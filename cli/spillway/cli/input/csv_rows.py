@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from itertools import chain
 
+from spillway.cli.input.csv_extras import ExtraRows
 from spillway.cli.input.files import Utf8Reader, Value
 from spillway.client.errors import InvalidArgument
 from spillway.contract import exact_json
@@ -25,15 +26,6 @@ _ANY_DELIMITER = "".join(DELIMITERS)
 _DECLARED = re.compile(r"sep=(.)\n")  # the first line in which Excel is told the delimiter
 TYPE_LINE = re.compile(r"#TYPE \S+\n")  # Windows PowerShell writes this above the header
 _ROUNDED_OR_FORMULA = re.compile(r'\d(?:[.,]\d+)?E\+\d\d|=".*"')
-# As spreadsheets label the sum of the rows.
-_TOTAL = re.compile(
-    r"(Totals?|TOTAL|Grand [Tt]otal|Subtotal|Sum|Summe|Gesamt(ergebnis|summe)?|Ergebnis|Totaal"
-    r"|Eindtotaal|Totale( complessivo)?|Total (général|general|Geral))( \(\d[^)]*\))?:?"
-)
-_UNIT = re.compile(r"[(\[]?([-%$€£¥]|USD|EUR|GBP|[kcm]?[gml]|m?s|min|h|[kKMG]B|kWh)[)\]]?")
-_UNITS = (
-    "the row looks like the units of the columns; remove it, or put its values in double quotes"
-)
 # Maps words in the errors of `csv` to their causes.
 _CAUSES = {
     "end of data": "an opening quote is never closed",
@@ -74,7 +66,9 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
             f"{delimiter!r} is not a valid delimiter; give one character, such as $'\\t' for a tab",
         )
     lines = _Lines(text)
-    filled = (line for line in lines if line.strip(f'{_ANY_DELIMITER}{delimiter}" \n'))
+    blank = f'{_ANY_DELIMITER}{delimiter}" \n'
+    # A line with an odd number of quotes begins a name that goes on in the next line.
+    filled = (line for line in lines if line.strip(blank) or line.count('"') % 2)
     first = next(filled, "")
     if TYPE_LINE.fullmatch(first):
         first = next(filled, "")
@@ -82,10 +76,16 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
         delimiter, first = delimiter or declared[1], next(filled, "")
     if not first:
         return
+    number = lines.number
+    # If the first name has a line break, the delimiter is in a later line.
+    while first[0] == '"' and first.count('"') % 2 and len(first) < _SNIFFED_CHARACTERS_MAX:
+        if not (line := next(lines, "")):
+            break
+        first += line
     is_guessed = not delimiter
     delimiter = delimiter or _sniffed(first)
 
-    records = _records(lines, delimiter)
+    records = _records(number, first, lines, delimiter)
     number, cells = next(records)
     if is_guessed and (other := _unquoted(_ANY_DELIMITER, cells, first)):
         raise InvalidArgument(
@@ -107,7 +107,7 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
     title_end = lines.number if " " in first.strip() else None
 
     found = []
-    is_first, units_line = True, None
+    extras = ExtraRows(first, len(header))
     for number, cells in records:
         if doubtful and (other := _unquoted(doubtful, cells, lines.latest)):
             raise InvalidArgument(
@@ -122,20 +122,17 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
                     "this may be a title, because an empty row follows it; remove the title, or "
                     "the empty row if this is the header",
                 )
-            # A value such as "m" may be data. It is a unit if it stands above a number, or beside
-            # an empty cell, as below the heading of an id.
-            if units_line is not None and not _has_letters(cells):
-                raise InvalidArgument(f"line {units_line}", _UNITS)
-            units_line = number if is_first and _may_be_units(cells, lines.latest) else None
-            if units_line is not None and "" in cells[: len(header)]:
-                raise InvalidArgument(f"line {number}", _UNITS)
-            title_end, is_first = None, False
-            _refuse_total(number, cells, lines.latest)
-            found.append((number, _row(number, header, cells, delimiter)))
-        if found and lines.has_run_out:  # so that rows from a pipe do not wait for later ones
-            yield found
-            found = []
+            values = _row(number, header, cells, delimiter)
+            extras.check(number, cells[: len(header)], lines.latest)
+            title_end = None
+            found.append((number, values))
+        if lines.has_run_out:  # so that rows from a pipe do not wait for later ones
+            certain = len(found) - bool(extras.total_line)
+            if certain:
+                yield found[:certain]
+            del found[:certain]
         lines.has_run_out = False
+    extras.end()
 
 
 def refuse_spoiled_id(where: str, text: str) -> None:
@@ -156,13 +153,15 @@ def _sniffed(header: str) -> str:
         return ","
 
 
-def _records(lines: _Lines, delimiter: str) -> Iterator[tuple[int, list[str]]]:
-    """Yields the cells of each row and the number of its first line, from the latest line on."""
+def _records(
+    number: int, first: str, lines: _Lines, delimiter: str
+) -> Iterator[tuple[int, list[str]]]:
+    """Yields the cells of each row and the number of its first line. `first` is read already, and
+    begins in the line `number`."""
     csv.field_size_limit(CELL_CHARACTERS_MAX)
-    number = lines.number
     try:
         for cells in csv.reader(
-            chain([lines.latest], lines), delimiter=delimiter, strict=True, skipinitialspace=True
+            chain([first], lines), delimiter=delimiter, strict=True, skipinitialspace=True
         ):
             yield number, cells
             number = lines.number + 1
@@ -182,23 +181,6 @@ def _unquoted(characters: str, cells: list[str], line: str) -> str:
             if character in cell and cell in line and f'"{cell}"' not in line:
                 return character
     return ""
-
-
-def _may_be_units(cells: list[str], line: str) -> bool:
-    return '"' not in line and all(map(_UNIT.fullmatch, filter(None, cells)))
-
-
-def _has_letters(cells: list[str]) -> bool:
-    return any(character.isalpha() for cell in cells for character in cell)
-
-
-def _refuse_total(number: int, cells: list[str], line: str) -> None:
-    label, *sums = filter(None, cells)
-    if _TOTAL.fullmatch(label.strip()) and f'"{label}"' not in line and not _has_letters(sums):
-        raise InvalidArgument(
-            f"line {number}",
-            f"the row looks like the sum of the others; remove it, or put {label} in double quotes",
-        )
 
 
 def _header(number: int, cells: list[str]) -> list[str]:
