@@ -384,6 +384,17 @@ def test_waiting_for_a_healthy_cluster_ends(run: Run) -> None:
     assert code == 4 and "spillway: " in err
 
 
+def test_waiting_for_a_healthy_cluster_includes_the_start_of_its_nodes(run, monkeypatch):
+    refusals = iter([["connection refused"]] * 2)
+
+    async def refusing_at_first(addresses):
+        return next(refusals, None)
+
+    monkeypatch.setattr("spillway.cli.frame.preflight._refusals", refusing_at_first)
+    assert run("cluster", "status", "--until-healthy", "--interval", "10ms")[0] == 0
+    assert not list(refusals)
+
+
 def test_a_monitor_is_told_how_bad_it_is(run: Run, node: str) -> None:
     """`check` reports how bad things are by its exit code, and in the formats of monitoring
     systems."""

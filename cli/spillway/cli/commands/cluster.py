@@ -90,10 +90,10 @@ async def status(
 
     from spillway.cli.commands import cluster_status
 
-    async with connect(connection) as client:
-        if watch:
+    if watch:
+        async with connect(connection) as client:
             return await cluster_status.watch(client, interval, output)
-        return await cluster_status.show(client, until_healthy, timeout, interval, output)
+    return await cluster_status.show(connection, until_healthy, timeout, interval, output)
 
 
 @command(app, "drain", examples=("spillway cluster drain n2 --wait 10m",))

@@ -13,6 +13,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
+from spillway.cli.frame.running import connect
 from spillway.cli.options.shared import Stream
 from spillway.cli.output.formatting import size
 from spillway.cli.output.json_values import now, plain
@@ -20,6 +21,7 @@ from spillway.cli.output.printing import print_json, print_line, say
 from spillway.cli.output.tables import print_table, table
 from spillway.cli.output.terminal import Keys, is_terminal, screen
 from spillway.client.errors import Unavailable
+from spillway.client.programs.connecting import Connection
 from spillway.client.programs.exit_codes import EXIT_UNAVAILABLE
 from spillway.contract.text import plural, printable
 from spillway.system.program import as_called
@@ -32,14 +34,15 @@ LEARNERS_NAMED = 7  # If more nodes follow the meta group without voting, they a
 
 
 async def show(
-    client: Client, until_healthy: bool, timeout: float, interval: float, output: Stream
+    connection: Connection, until_healthy: bool, timeout: float, interval: float, output: Stream
 ) -> int:
     """Prints the status once, and returns the exit code. With `until_healthy`, first waits for at
     most `timeout` until nothing is wrong."""
     deadline = time.monotonic() + timeout
     while True:
         try:
-            found = await client.cluster.status()
+            async with connect(connection) as client:  # the nodes may still be starting
+                found = await client.cluster.status()
         except Unavailable:
             if not until_healthy or time.monotonic() >= deadline:
                 raise
