@@ -59,8 +59,8 @@ class LeasedRun(LeasedRunMethods):
 
 
 class LeasedMessage(LeasedMessageMethods):
-    """See `spillway.client.LeasedMessage`. Use it as `with message:`. Settling waits for the
-    commit, unless `wait=False`."""
+    """See `spillway.client.LeasedMessage`. Use it as `with message:`, which does not wait for the
+    commit of its settlement. The settling methods do, unless `wait=False`."""
 
     def __repr__(self) -> str:
         return repr(self._leased)

@@ -181,7 +181,7 @@ def _check(
     concurrency: int, time_limit: float, drain_timeout: float | None, client: object
 ) -> None:
     if client is not None and not isinstance(client, Client):
-        raise wrong_type("client", client, "spillway.client.Client, also for a plain handler")
+        raise wrong_type("client", client, "the asyncio Client, also for a plain handler")
     if not isinstance(concurrency, int) or isinstance(concurrency, bool):
         raise wrong_type("concurrency", concurrency, "int")
     if not 1 <= concurrency <= CONCURRENCY_MAX:
