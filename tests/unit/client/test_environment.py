@@ -57,3 +57,9 @@ def test_an_error_names_its_variable(monkeypatch, tmp_path, name):
 
 def test_a_command_connects_only_as_it_has_resolved():
     assert chosen(connect(Connection(tuple(BOTH)))) == (BOTH, "", False)
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1:7070", "https://127.0.0.1"])
+def test_a_url_is_refused_as_an_address(url):
+    with pytest.raises(InvalidArgument, match="host:port"):
+        Client(url)

@@ -47,7 +47,7 @@ def seeds_and_security(
 
 def _checked(given: str | Sequence[str]) -> tuple[str, ...]:
     seeds = tuple(",".join(texts("addresses", given)).replace(",", " ").split())
-    if not seeds or not all(":" in address for address in seeds):
+    if not seeds or any(":" not in one or one.startswith(("http://", "https://")) for one in seeds):
         raise InvalidArgument("addresses", f"{given!r} is not host:port, or a list of them")
     return seeds
 
