@@ -38,7 +38,7 @@ BREAKS = (
 @pytest.mark.long
 def test_a_change_that_breaks_the_protocol_is_found(tmp_path: Path) -> None:
     """That is a field with another number, and a call that is changed or gone."""
-    public = shutil.copytree(FOLDER.parent / "protos", tmp_path / "protos") / "spillway/v1"
+    public = shutil.copytree(FOLDER.parents[1] / "protos", tmp_path / "protos") / "spillway/v1"
     for file, pattern, instead, _ in BREAKS:
         text, count = re.subn(pattern, instead, (public / file).read_text(), flags=re.MULTILINE)
         assert count, f"{file} has no {pattern}: break something else"
