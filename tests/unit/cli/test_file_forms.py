@@ -194,6 +194,8 @@ def test_files_of_operators(saved: str, tmp_path: Path) -> None:
         ("Orders,May\nid,price\n1,2", Form.TABLE, "line 2: .* second header"),
         ("Orders,,May\na,b,c\n1,2,3", Form.TABLE, "line 1: .* title"),
         ("id,weight,price\n,kg,$\nx,2,3", Form.TABLE, "line 2: .* units"),
+        ("id,weight\n,kg\nx,\ny,2", Form.TABLE, "line 2: .* units"),
+        ("id,weight\n-,kg\n7,\n8,2", Form.TABLE, "line 2: .* units"),
         ("id;count\n;[-]\nx;2", Form.TABLE, "line 2: .* units"),
         ("id,weight\n-,kg\n7,2.5", Form.TABLE, "line 2: .* units"),
         ('"a,""b"""\n"1,""2"""', Form.TABLE, "line 1: .* into one cell"),
@@ -220,7 +222,7 @@ def test_what_is_refused(content: str, form: Form, says: str, tmp_path: Path) ->
         ("sex,size\nm,l", {"sex": "m", "size": "l"}),
         ('"\t\n a",b\n1,2', {"a": "1", "b": "2"}),
         ('"a\nb";c\n1;2', {"a\nb": "1", "c": "2"}),
-        ("id,unit\n,kg", {"id": "", "unit": "kg"}),
+        ('id,unit\n"","kg"', {"id": "", "unit": "kg"}),
         ("a,b\n\nTotal,Paris", {"a": "Total", "b": "Paris"}),
         ('a\t"b;c"\n1\t2', {"a": "1", "b;c": "2"}),
         ("a's;'b'\n'1;2'", {"a's": "'1", "'b'": "2'"}),
@@ -247,6 +249,7 @@ def test_only_the_header_decides_the_delimiter(
         'a,b x,1 y,2 "","3"',
         "a,b x,0 y,0 z,0 ,0",
         "a,b -,- 1,2",
+        "sex,size m,l f,s",
         "a,b,c x,NA,NA y,1,2",
         "key,value colour,red size,3",
     ],
@@ -256,6 +259,13 @@ def test_data_that_resembles_units_or_a_total_is_read(content: str, tmp_path: Pa
     assert [json.loads(one.payload) for one in records(file, Form.TABLE, {})] == list(
         csv.DictReader(content.split())
     )
+
+
+def test_units_are_not_sent_before_the_next_row_shows_what_they_are(tmp_path: Path) -> None:
+    """A last line without a line break arrives after the others, as a line from a pipe does."""
+    (file := tmp_path / "file").write_text("id,weight\n-,kg\n7,2.5")
+    with pytest.raises(InvalidArgument, match="units"):
+        next(records(file, Form.TABLE, {}))
 
 
 def test_rounded_ids_are_refused_before_they_make_rows_duplicates(tmp_path: Path) -> None:

@@ -1,7 +1,8 @@
 """Refuses the rows that people add to a table, and that are not data: units and totals.
 
 Such a row cannot be told from data for certain, so it is never skipped. To have it read, the user
-quotes all its cells. That says nothing in a file that quotes its header, too.
+quotes all its cells. Those quotes do not count if the header has them too, because many programs
+quote every cell.
 """
 
 from __future__ import annotations
@@ -29,7 +30,12 @@ class ExtraRows:
         self._first: tuple[int, list[str]] | None = None  # until the second row has come
         # For each column that has only numbers: their sum, and how many are not zero.
         self._sums = dict.fromkeys(range(width), (0.0, 0))
-        self.total_line = 0  # of the latest row, if that is a total unless another row follows
+        self._total_line = 0  # of the latest row, if that is a total unless another row follows
+
+    @property
+    def is_latest_in_doubt(self) -> bool:
+        """Whether the latest row must not be used until another row, or the end, has passed."""
+        return bool(self._total_line or (self._first and _has_only_known_units(self._first[1])))
 
     def check(self, number: int, cells: list[str], line: str) -> None:
         """Takes the next row that is not empty."""
@@ -39,23 +45,25 @@ class ExtraRows:
                 raise _refusal(self._first[0], "units or a second header")
             self._first = None
         is_data = self._heeds_quotes and _is_quoted(line, len(cells))
-        self.total_line = number if self._add(cells) and not is_data else 0
+        self._total_line = number if self._add(cells) and not is_data else 0
         if is_data:
             return
         label, *others = filter(None, cells)
-        if _TOTAL.fullmatch(label.strip()) and not any(map(str.isalpha, "".join(others))):
+        if _TOTAL.fullmatch(label.strip()) and not _has_letters(others):
             raise _refusal(number, "the sum of the others")
         if self._rows == 1:
+            if "" in cells and _has_only_known_units(cells):  # a column of ids has no unit
+                raise _refusal(number, "units or a second header")
             self._first = number, cells
 
     def end(self) -> None:
         """Is called after the last row."""
-        if self.total_line:
-            raise _refusal(self.total_line, "the sum of the others")
+        if self._total_line:
+            raise _refusal(self._total_line, "the sum of the others")
 
     def _add(self, cells: list[str]) -> bool:
-        """Adds a row to the sums. Returns whether it has only those of the rows above, and perhaps
-        a label."""
+        """Adds a row to the sums. Returns whether the row has nothing but the sums of the rows
+        above it, and perhaps a label."""
         matches = terms_max = 0
         for column, (total, terms) in list(self._sums.items()):
             if (value := _number(cells[column])) is not None:
@@ -64,7 +72,8 @@ class ExtraRows:
                 self._sums[column] = total + value, terms + bool(value)
             elif cells[column]:
                 del self._sums[column]
-        # Data such as "a,1", "b,2" and "c,3" is common, so a full row takes three terms.
+        # Data such as "a,1", "b,2" and "c,3" is common. So a row without an empty cell counts as
+        # a total only if it is the sum of three or more numbers.
         if terms_max < (2 if "" in cells else 3):
             return False
         filled = list(filter(None, cells))
@@ -78,8 +87,18 @@ def _are_units(first: list[str], second: list[str]) -> bool:
     words = {
         upper for upper, lower in zip(first, second, strict=True) if _number(lower) is not None
     } - {"", "-"}
-    # One word may as well stand for missing values, as "NA" does.
-    return len(words) > 1 or (bool(words) and all(map(_UNIT.fullmatch, filter(None, first))))
+    if _has_only_known_units(first):
+        return bool(words) or not _has_letters(second)
+    return len(words) > 1  # One word may as well stand for missing values, as "NA" does.
+
+
+def _has_only_known_units(cells: list[str]) -> bool:
+    units = set(cells) - {"", "-"}
+    return bool(units) and all(map(_UNIT.fullmatch, units))
+
+
+def _has_letters(cells: list[str]) -> bool:
+    return any(map(str.isalpha, "".join(cells)))
 
 
 def _number(cell: str) -> float | None:

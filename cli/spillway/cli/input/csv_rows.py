@@ -127,12 +127,14 @@ def rows(text: Utf8Reader, delimiter: str = "") -> Iterator[list[tuple[int, Valu
             title_end = None
             found.append((number, values))
         if lines.has_run_out:  # so that rows from a pipe do not wait for later ones
-            certain = len(found) - bool(extras.total_line)
+            certain = len(found) - extras.is_latest_in_doubt
             if certain:
                 yield found[:certain]
             del found[:certain]
         lines.has_run_out = False
     extras.end()
+    if found:
+        yield found
 
 
 def refuse_spoiled_id(where: str, text: str) -> None:
