@@ -6,8 +6,6 @@ from __future__ import annotations
 import mmap
 import os
 
-from spillway.system.memory_files import memory_file
-
 CELLS = 16
 # The cells: first counts of messages, then flags that are 0 or 1.
 PRODUCED, DELIVERED, SETTLED, REFUSED = range(4)
@@ -36,5 +34,8 @@ class Counters:
 
 def _nameless_file() -> int:
     """Returns the descriptor of an empty file."""
+    # Roles inherit the file, and may run with an earlier release, which lacks this module.
+    from spillway.system.memory_files import memory_file
+
     with memory_file() as file:
         return os.dup(file.fileno())
