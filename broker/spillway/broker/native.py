@@ -6,7 +6,7 @@ from spillway.system.native import Library
 
 _PACKAGES = {
     "broker.core": "breaker_states outbox producers queue rows queue_names uid_tags urgency",
-    "broker.core.admission": "lease_funds",
+    "broker.core.admission": "lease_funds prices",
     "broker.core.diagnosis": "history last_deliveries",
     "broker.core.directory": "colocation",
     "broker.core.hub": "sent_names",
@@ -18,7 +18,8 @@ _PACKAGES = {
     "broker.core.shard.deliveries": "blocks index log records",
     "broker.core.shard.hub": "tally",
     "broker.core.shard.routed": "copiers copy_writer",
-    "broker.runtime.cpu": "rounds",
+    "broker.runtime.cpu": "piggyback_timer rounds",
+    "broker.runtime.hub": "warehouses",
     "broker.runtime.jobs": "expansion_job",
     "broker.runtime.leasing": (
         "bundling credit_hints demand_stream granting on_demand pacing pickups runs stream_order"
@@ -27,7 +28,7 @@ _PACKAGES = {
     "broker.runtime.replica": (
         "arrivals bundle checkpoints maintenance copy_planner holding id_index inbox "
         "labelling leases outbox_copier settlements shard side_rows barriers entry_source erasures "
-        "breaker_resets grants leader process_parts records scheduler_feed"
+        "breaker_resets grants leader process_parts records scheduler_feed stuck_queues timers"
     ),
     "broker.runtime.replica.hub": "field_tap plans usage_notes",
     "broker.runtime.requests": "calls lease_buffers lease_frames",
@@ -35,7 +36,7 @@ _PACKAGES = {
         "acks by_shard fast_parse lease_acks pricing produce record_checks route_copies rules send"
     ),
     "cluster.raft": "group guard journal membership outgoing progress wire",
-    "contract": "endpoints",
+    "contract": "endpoints hashing",
     "primitives": "token_bucket varint",
 }
 LIBRARY = Library(
@@ -45,6 +46,7 @@ LIBRARY = Library(
     # These modules may have been imported before the library loads, and are then imported anew.
     again=(
         "spillway.contract.endpoints",
+        "spillway.contract.hashing",
         "spillway.primitives.token_bucket",
         "spillway.primitives.varint",
     ),

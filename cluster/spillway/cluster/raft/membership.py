@@ -107,9 +107,9 @@ class Membership:
         which may add it again."""
         journal = self._journal
         return (
-            self._node_id not in self.configuration
-            # That configuration is from a change, not the founding one, and has been applied.
-            and 0 < self.index <= journal.applied
+            # The configuration is from a change, not the founding one, and has been applied.
+            0 < self.index <= journal.applied
+            and self._node_id not in self.configuration
             # A leader has been heard, and this log reaches as far as that leader had committed.
             and (0 < self.leader_commit <= journal.last)
         )

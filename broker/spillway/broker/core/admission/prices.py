@@ -6,19 +6,21 @@ the rate that a machine bears, so the prices only have to be in proportion to ea
 
 from __future__ import annotations
 
+from typing import Final
+
 # A record that is stored as it is, and leased in a run with others.
-RECORD = 30e-6
+RECORD: Final = 30e-6
 # Storing one copy. Delivering it costs the same again.
-MESSAGE = 120e-6
+MESSAGE: Final = 120e-6
 # The surcharge for a record that goes into a holding queue. It is a little high, because no
 # dispatcher shares that work.
-HELD = 190e-6
+HELD: Final = 190e-6
 # Storing one byte. Delivering it costs the same again.
-BYTE = 20e-9
+BYTE: Final = 20e-9
 # The surcharge for a lease that will probably fail: its breaker, its timer and its stored attempt.
-FAILURE = 1e-3
+FAILURE: Final = 1e-3
 # One entry that a job writes to a shard's log.
-ENTRY = 1e-3
+ENTRY: Final = 1e-3
 
 
 def of_leases(messages: int, size: int) -> float:
