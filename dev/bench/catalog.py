@@ -70,7 +70,7 @@ WORKLOADS = {
     "bridge": Workload(bridge.measure, limits=False, rows=bridge.PARTS),
     "cleaning": Workload(cleaning.measure, limits=False, rows=cleaning.BACKLOGS),
     "archive": Workload(archive.measure, limits=False),
-    "warehouse": Workload(warehouse.measure, limits=False),
+    "warehouse": Workload(warehouse.measure, limits=False, rows=warehouse.TENANTS),
     "warehouse-neighbours": Workload(warehouse_neighbours.measure, limits=False),
     "console": Workload(console.measure, limits=False),
     "failover": Workload(lambda p: failover.measure(p.directory, p.size(6.0, 4.0))),

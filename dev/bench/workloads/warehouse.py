@@ -27,6 +27,7 @@ from bench.harness.warehouses import (
 )
 from bench.plan import Plan
 
+TENANTS = {"few": 1_000, "many": 10_000}  # by row
 # Of each tenant in one sync: five minutes of a billion events a day from 5,000 tenants.
 EVENTS = 700
 FIRST_EVENTS = 30  # of the sync that creates the tables, which is not counted
@@ -37,16 +38,18 @@ SERVER = {"autovacuum": "off", "fsync": "off", "full_page_writes": "off", "jit":
 
 def measure(plan: Plan) -> dict[str, Any]:
     """Measures one sync of all tenants, and again with ten times as many."""
-    few, many = (
-        with_tenants(plan.directory / str(count), count)
-        for count in plan.size((1_000, 10_000), (10, 100))
-    )
+    sizes = [
+        with_tenants(plan.directory / row, count // plan.size(1, 100))
+        for row, count in TENANTS.items()
+        if row in (plan.rows or TENANTS)
+    ]
+    few, many = sizes[0], sizes[-1]
     errors = []
-    if few["loader_us"] > LOADER_US_MAX:
+    if few["tenants"] == TENANTS["few"] and few["loader_us"] > LOADER_US_MAX:
         errors.append(f"an event takes the loader more than {LOADER_US_MAX} us")
     if many["loader_us"] > GROWTH_MAX * few["loader_us"]:
         errors.append("ten times as many tenants more than double the cost of an event")
-    return {"sizes": [few, many], "errors": [] if plan.quick else errors}
+    return {"sizes": sizes, "errors": [] if plan.quick else errors}
 
 
 def with_tenants(directory: Path, count: int) -> dict[str, Any]:
