@@ -197,7 +197,7 @@ endif
 	@$(PY) -m bench $(ARGS)
 
 # The pages also show a missed bar, so they are written before it fails the command.
-FIGURES := real-job latency compiling neighbours delivery-log mapping archive memory failover changes peers --rows search
+FIGURES := real-job latency compiling neighbours delivery-log mapping archive memory failover changes interfaces peers --rows search
 plots: venv  ## measure for about an hour, and write the figures and the plot of docs/reference/performance.md (FIGURES=real-job for one workload, ARGS="--dir DIR" for the nodes' data)
 	@rm -f build/plots/results.json; $(MAKE) --no-print-directory bench ARGS="$(FIGURES) --out build/plots/results.json $(ARGS)"; status=$$?; \
 	  $(PY) -m bench.page --update build/plots/results.json && exit $$status

@@ -1,4 +1,4 @@
-"""Writes the figures of performance.md, large-clusters.md and the READMEs from one run:
+"""Writes the figures of the manual and the READMEs from one run:
 `python -m bench.page RESULTS.json`. With `--update`, the run may have only some workloads. They
 replace those in docs/plots/results.json, and the others keep their figures.
 
@@ -9,11 +9,13 @@ around them is written by hand.
 from __future__ import annotations
 
 import json
+import math
 import re
 import sys
 import textwrap
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +24,11 @@ from bench.harness.pairs import faults
 from bench.neighbours.loads import SHARES, SINGLES
 from bench.neighbours.rule import KEPT_MIN
 from bench.plots import machine, write
-from bench.sizing import LOAD, PROGRAMS, TERABYTE_COPIES_PER_SECOND, ZONES, Cost, cost_of
+from bench.sizing import LOAD, PROGRAMS, TERABYTE_COPIES_PER_SECOND, ZONES
 
 PAGES = (
     ROOT / "docs/reference/performance.md",
+    ROOT / "docs/operate/sizing.md",
     ROOT / "dev/docs/large-clusters.md",
     ROOT / "README.md",
     Path(__file__).with_name("README.md"),
@@ -42,6 +45,7 @@ WORKLOADS = (
     "memory",
     "failover",
     "changes",
+    "interfaces",
     "peers",
 )
 COUNTS = {
@@ -71,6 +75,28 @@ TROUBLES = {
     "erasures": "erasures",
     "all": "all of these at once",
 }
+INTERFACES = {
+    "send-1": "`send`, one at a time",
+    "send-16": "`send`, 16 threads",
+    "http-16": "HTTP, 16 requests at a time",
+    "worker": "`Worker` with a plain handler",
+    "go-worker": "the Go client's consumer",
+    "celery": "Celery's own worker",
+    "poll-200": "200 long polls at a time",
+}
+MORE_INTERFACES = {
+    "go-send-16": "`Send` of the Go client, 16 goroutines",
+    "worker-interpreted": "`Worker` with a plain handler, on a node that is not compiled",
+    "worker-blocking": "a blocking loop with `with message`",
+    "worker-async": "the same with asyncio",
+    "worker-ack": "a loop that waits for each `ack()`",
+    "worker-1": "one worker that holds one message",
+    "worker-1-3-nodes": "the same, on three nodes",
+    "workers-200": "200 such workers",
+    "workers-200-3-nodes": "the same, on three nodes",
+    "poll-1": "one long poll at a time",
+}
+EXAMPLE_COPIES_PER_SECOND = 3_000  # the load of the example in sizing.md
 Results = dict[str, Any]
 
 
@@ -182,8 +208,7 @@ def _terabyte_cores(results: Results, programs: Sequence[str]) -> tuple[str, str
 
 
 def _terabyte(results: Results) -> str:
-    """States the measured load, and multiplies it. If a fixed rate was measured, too, it also
-    splits the cost."""
+    """States the measured load, and multiplies it."""
     job = results["real-job"]
     groups = TERABYTE_COPIES_PER_SECOND / job["copies_per_second"]
     rows = {**{name: [program] for program, name in PROGRAMS.items()}, "**total**": [*PROGRAMS]}
@@ -199,41 +224,18 @@ def _terabyte(results: Results) -> str:
             [[name, *_terabyte_cores(results, programs)] for name, programs in rows.items()],
         ),
     ]
-    if not job.get("rates"):
-        return "\n\n".join(parts)
+    return "\n\n".join(parts)
 
-    costs = {program: cost_of(job, program) for program in PROGRAMS}
 
-    def row(name: str, own: Sequence[Cost]) -> list[str]:
-        return [
-            name,
-            f"{sum(one.fixed_cores for one in own):.2f}",
-            number(sum(one.us_per_copy for one in own)),
-            number(sum(one.fixed_cores for one in own) * groups),
-            number(sum(one.us_per_copy for one in own) * TERABYTE_COPIES_PER_SECOND / 1e6),
-        ]
+def _sizing(results: Results) -> str:
+    def row(program: str, name: str) -> list[str]:
+        needed = cores(results, program, EXAMPLE_COPIES_PER_SECOND)
+        cost = number(results["real-job"][f"{program}_us"])
+        return [name, f"{cost} µs", number(needed), str(math.ceil(needed / 3))]
 
-    return "\n\n".join(
-        [
-            *parts,
-            _prose(
-                "Some of that cost is paid by the second, however few copies a process handles, "
-                "and the rest is paid for each copy. The next table separates them by a straight "
-                f"line through the measurements at {number(job['rates'][0]['copies_per_second'])} "
-                "copies a second and at full speed. Fewer and busier processes lower only the part "
-                "that is paid by the second."
-            ),
-            _table(
-                (
-                    "program",
-                    "by the second: cores of one group",
-                    "for each copy: µs",
-                    "a terabyte a day: cores paid by the second",
-                    "a terabyte a day: cores paid for copies",
-                ),
-                [row(name, [costs[one] for one in programs]) for name, programs in rows.items()],
-            ),
-        ]
+    return _table(
+        ("program", "CPU time per copy", "cores", "processes in each of three zones"),
+        [row(program, name) for program, name in PROGRAMS.items()],
     )
 
 
@@ -356,6 +358,27 @@ def _failover(results: Results) -> str:
     )
 
 
+def _interfaces(names: dict[str, str], results: Results) -> str:
+    def row(name: str, found: Results) -> list[str]:
+        return [name, *(number(found[one]) for one in ("per_second", "nodes_us", "client_us"))]
+
+    return _table(
+        ("interface", "messages/s", "nodes (µs)", "client (µs)"),
+        [row(name, _row(results["interfaces"]["rows"], row=key)) for key, name in names.items()],
+    )
+
+
+def _idle_worker(results: Results) -> str:
+    one, three = (
+        number(_row(results["interfaces"]["rows"], row=row)["p50_ms"])
+        for row in ("latency", "latency-3-nodes")
+    )
+    return _prose(
+        f"A job reaches an idle worker {one} ms after it was sent (p50), or {three} ms on three "
+        "nodes."
+    )
+
+
 def _peers(results: Results) -> str:
     peers = results["peers"]
 
@@ -464,10 +487,14 @@ PARTS: dict[str, Callable[[Results], str]] = {
     "costs": _costs,
     "real-job": _real_job,
     "terabyte": _terabyte,
+    "sizing": _sizing,
     "features": _features,
     "latency": _latency,
     "neighbours": _neighbours,
     "failover": _failover,
+    "interfaces": partial(_interfaces, INTERFACES),
+    "more-interfaces": partial(_interfaces, MORE_INTERFACES),
+    "idle-worker": _idle_worker,
     "peers": _peers,
     "headlines": _headlines,
 }
@@ -480,6 +507,10 @@ def objections(results: Results) -> list[str]:
     found += ["it is a quick run"] * results["quick"] + ["the programs ran interpreted"] * (
         not results["machine"]["compiled"]
     )
+    if (job := results.get("real-job")) and any(
+        one["copies_per_second"] >= job["copies_per_second"] for one in job.get("rates", ())
+    ):
+        found.append("the real job was slower at full speed than at a fixed rate")
     found += [
         f"the workload {name} had faults"
         for name in ("failover", "changes")
@@ -554,8 +585,6 @@ def main(argv: list[str]) -> int:
         )
     except KeyError as error:
         texts, why = {}, [f"it lacks {error}"]
-    except ValueError as error:
-        texts, why = {}, [str(error)]
     for reason in why:
         print(f"bench.page: {argv[-1]} is not for the pages: {reason}", file=sys.stderr)
     for path, text in texts.items():

@@ -66,7 +66,7 @@ def test_a_workload_that_crashes_does_not_keep_its_old_figures(results):
     assert "it lacks the workload memory" in page.objections(page.updated(results, run))
 
 
-def test_the_cost_of_a_terabyte_is_split(results):
+def test_cores_are_estimated_from_the_cost_at_full_speed(results):
     """Each program uses 0.1 cores, and 200 µs more for each copy."""
 
     def at(rate):
@@ -76,7 +76,8 @@ def test_the_cost_of_a_terabyte_is_split(results):
     results["real-job"] = at(1_000) | {"rates": [at(200) | {"offered_per_second": 200}]}
     text = page.PARTS["terabyte"](results)
     assert "**1,000 copies a second**" in " ".join(text.split())
-    assert "| **total** | 51 | 109 |" in text and "| **total** | 0.30 | 600 | 17 | 34 |" in text
+    assert "| **total** | 51 | 109 |" in text
+    assert "| nodes | 300 µs | 1.9 | 1 |" in page.PARTS["sizing"](results)
     assert "| CPU µs per copy: nodes | 700 | 300 |" in page.PARTS["real-job"](results)
 
 
@@ -104,6 +105,7 @@ def test_a_headline_says_if_its_own_run_has_missed_the_rule(results, beside):
         (lambda found: found.update(quick=True), "quick"),
         (lambda found: found["machine"].update(compiled=False), "interpreted"),
         (lambda found: found.pop("memory"), "memory"),
+        (lambda found: found["real-job"].update(copies_per_second=300), "full speed"),
         (lambda found: found["failover"].update(clean=False), "failover"),
         (lambda found: found["failed"].update({"real-job": "3 lost"}), "3 lost"),
         (

@@ -18,7 +18,6 @@ from bench.harness.ledger import Ledger
 from bench.roles import real_tools
 from bench.roles.real_tools import AMPLITUDE, CRM, MIXPANEL, TOOLS, WEBHOOK, RealTools, key_of
 from bench.roles.receivers import Tool
-from bench.sizing import Cost, cost_of
 
 MOCK = "https://127.0.0.1:1/0"
 
@@ -77,12 +76,3 @@ def test_counts_are_added_up_and_those_that_a_version_lacks_are_left_out() -> No
 def test_todays_nodes_export_every_count() -> None:
     names = {start.partition("{")[0].removesuffix("_count") for start in SERIES.values()}
     assert names <= {metric.name for metric in registry.ALL}
-
-
-@pytest.mark.parametrize(
-    ("light_us", "cost"), [(1_200, Cost(0.1, 200)), (250, Cost(0, 300)), (4_000, Cost(0.3, 0))]
-)
-def test_no_part_of_a_cost_is_negative(light_us: float, cost: Cost) -> None:
-    light = {"copies_per_second": 100, "web_us": light_us}
-    job = {"copies_per_second": 1_000, "web_us": 300, "rates": [light]}
-    assert cost_of(job, "web") == pytest.approx(cost)
