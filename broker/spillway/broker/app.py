@@ -100,10 +100,9 @@ log = logging.getLogger(__name__)
 STOP_GRACE_SECONDS, PEER_GRACE_SECONDS = 2.0, 0.2
 # The timeout of a request to join a cluster, and the pause before the next one.
 JOIN_SECONDS, JOIN_AGAIN_SECONDS = 5.0, 0.5
-CLIENT_OPTIONS = [
+# A list must not name an option twice, because gRPC would ignore the second value.
+_PORT_OPTIONS = [
     ("grpc.so_reuseport", 0),  # a second broker on the port must fail, not share it
-    ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
-    ("grpc.max_send_message_length", 16 << 20),
     # Tokens have up to 16 KiB. gRPC refuses calls at random above the first of these two limits,
     # which is 8 KiB by default.
     ("grpc.max_metadata_size", TOKEN_CHARACTERS_MAX + (8 << 10)),
@@ -118,8 +117,13 @@ CLIENT_OPTIONS = [
     ("grpc.server_handshake_timeout_ms", 20_000),  # a silent connection holds a descriptor
     ("grpc.http2.lookahead_bytes", 1 << 20),
 ]
+CLIENT_OPTIONS = [
+    *_PORT_OPTIONS,
+    ("grpc.max_receive_message_length", FRAME_BYTES_MAX),
+    ("grpc.max_send_message_length", 16 << 20),
+]
 PEER_OPTIONS = [
-    *CLIENT_OPTIONS,
+    *_PORT_OPTIONS,
     ("grpc.max_receive_message_length", 64 << 20),
     ("grpc.max_send_message_length", 64 << 20),
 ]

@@ -426,8 +426,10 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
             self._timeouts.timed_out(connection.peer, clock())
         except ClusterError as error:
             log.warning("node %s: %s", connection.peer, error)
-        except grpc.aio.AioRpcError:
-            pass
+        except grpc.aio.AioRpcError as error:
+            # Other errors only mean that the peer has stopped, or cannot be reached.
+            if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
+                log.warning("node %s: %s", connection.peer, error.details())
         finally:
             self._close(connection)
 
