@@ -471,7 +471,7 @@ def _headlines(results: Results) -> str:
             [
                 "a node is killed",
                 "no message waits longer than "
-                f"{results['failover']['all']['send_to_delivered_max']:.1f} s, and none is lost",
+                f"{results['failover']['all']['send_to_delivered_max']:.2f} s, and none is lost",
             ],
             [
                 "compiled instead of interpreted",

@@ -100,7 +100,8 @@ log = logging.getLogger(__name__)
 STOP_GRACE_SECONDS, PEER_GRACE_SECONDS = 2.0, 0.2
 # The timeout of a request to join a cluster, and the pause before the next one.
 JOIN_SECONDS, JOIN_AGAIN_SECONDS = 5.0, 0.5
-# A list must not name an option twice, because gRPC would ignore the second value.
+# The options that both ports share. A port cannot override one of them, because gRPC uses the first
+# value of an option that is named twice.
 _PORT_OPTIONS = [
     ("grpc.so_reuseport", 0),  # a second broker on the port must fail, not share it
     # Tokens have up to 16 KiB. gRPC refuses calls at random above the first of these two limits,

@@ -34,7 +34,8 @@ class Counters:
 
 def _nameless_file() -> int:
     """Returns the descriptor of an empty file."""
-    # Roles inherit the file, and may run with an earlier release, which lacks this module.
+    # The import is here because senders and receivers may run with an earlier release, which lacks
+    # this module. They inherit the file, and so never call this function.
     from spillway.system.memory_files import memory_file
 
     with memory_file() as file:

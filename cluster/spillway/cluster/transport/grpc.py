@@ -405,6 +405,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
         assert self._handlers is not None
         frame, clock = self._handlers.frame, asyncio.get_running_loop().time
         pause, timeout = 0, self._silence_seconds(connection.peer)
+
         try:
             async with asyncio.timeout(timeout) as silence:
                 renew_at = 0.0  # a new timer for each message would cost as much as reading it
@@ -413,6 +414,7 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
                         renew_at = now + SILENCE_SECONDS / 30
                         timeout = self._silence_seconds(connection.peer) + pause
                         silence.reschedule(renew_at + timeout)
+
                     for data in message.frames:
                         if (
                             not connection.closed
@@ -427,7 +429,8 @@ class GrpcTransport(peer_service_pb2_grpc.PeerServiceServicer):
         except ClusterError as error:
             log.warning("node %s: %s", connection.peer, error)
         except grpc.aio.AioRpcError as error:
-            # Other errors only mean that the peer has stopped, or cannot be reached.
+            # A message that was refused for its size would break every new connection, too. Other
+            # errors are not logged, because they come whenever a peer stops.
             if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                 log.warning("node %s: %s", connection.peer, error.details())
         finally:

@@ -77,8 +77,10 @@ class UsageNotes(EntrySource):
         """Says which of an entry's destinations have additional endpoints, and which are
         warehouses."""
         entry, context = proposal.entry, self._context
+        # An entry that only stores or leases messages needs no note, so the search is skipped.
         if not (entry.settles or entry.purges or entry.trims) and entry.notes is None:
-            return  # This saves a new record's entry a few lists and sets.
+            return
+
         subjects: set[Subject] = set()
         for settle in entry.settles:
             if (queue := self._state.leases.get(settle.token)) is not None:
