@@ -19,10 +19,8 @@ import re
 import struct
 from collections.abc import Mapping
 from datetime import datetime
-from typing import NamedTuple
 
 from spillway.client.errors import InvalidArgument, check_seconds, wrong_type
-from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.limits import (
     DELAY_MS_MAX,
     FRAME_BYTES_MAX,
@@ -63,15 +61,9 @@ def _varint(value: int) -> bytes:
     return _VARINTS[value] if value < _VARINTS_CACHED else varint(value)
 
 
-class QueueName(NamedTuple):
-    """Holds the shard of a queue's records, and the start of their encoding."""
-
-    shard: int
-    fields: bytes  # destination = 1, tenant = 2, key = 3 of a ProduceRecord
-
-
-def queue_name(destination: str, tenant: str, key: str, shard_count: int) -> QueueName:
-    """Checks and encodes a queue's name. Raises InvalidArgument naming the field."""
+def queue_name(destination: str, tenant: str, key: str) -> bytes:
+    """Encodes destination = 1, tenant = 2 and key = 3 of a ProduceRecord. Raises InvalidArgument
+    naming the field."""
     if not isinstance(destination, str):
         raise wrong_type("destination", destination, "str")
     if not destination:
@@ -85,12 +77,11 @@ def queue_name(destination: str, tenant: str, key: str, shard_count: int) -> Que
     if type(tenant) is type(key) is str:
         joined = destination + tenant + key
         if len(joined) < _ONE_BYTE_LENGTHS and joined.isascii() and joined.isprintable():
-            encoded = (
+            return (
                 f"\x0a{chr(len(destination))}{destination}"
                 f"{tenant and f'\x12{chr(len(tenant))}{tenant}'}"
                 f"{key and f'\x1a{chr(len(key))}{key}'}"
             ).encode()
-            return QueueName(shard_of(queue_key(destination, tenant, key), shard_count), encoded)
 
     fields = []
     for tag, field, text in (
@@ -101,7 +92,7 @@ def queue_name(destination: str, tenant: str, key: str, shard_count: int) -> Que
         name = name_bytes(field, text)
         if name:
             fields.append(tag + _VARINTS[len(name)] + name)
-    return QueueName(shard_of(queue_key(destination, tenant, key), shard_count), b"".join(fields))
+    return b"".join(fields)
 
 
 def name_bytes(field: str, text: str) -> bytes:
@@ -134,15 +125,15 @@ def duration(field: str, seconds: float, ms_max: int = DELAY_MS_MAX) -> bytes:
 
 
 def record(
-    name: QueueName,
+    name: bytes,
     payload: bytes,
     headers: Mapping[str, str] | None,
     id: str,
     options: bytes,
     payload_bytes_max: int,
 ) -> bytes:
-    """Encodes a record of a ProduceRequest without its number; `record_options` makes the
-    `options`. Raises InvalidArgument naming the field."""
+    """Encodes a record of a ProduceRequest without its number. `queue_name` makes the `name`, and
+    `record_options` the `options`. Raises InvalidArgument naming the field."""
     if not isinstance(payload, (bytes, bytearray)):
         raise wrong_type(
             "payload",
@@ -157,10 +148,10 @@ def record(
         # This is the common case. It skips the check of RECORD_BYTES_MAX, which is about twice the
         # largest payload that a node can accept.
         length = _varint(size)
-        head = b"%b%b\x32%b\x1a%b" % (name.fields, options, _varint(1 + len(length) + size), length)
+        head = b"%b%b\x32%b\x1a%b" % (name, options, _varint(1 + len(length) + size), length)
         return b"".join((b"\x12", _varint(len(head) + size + NUMBER_BYTES), head, payload))
     body = _message(payload, headers, id)
-    head = name.fields + options + b"\x32" + _varint(len(body))
+    head = name + options + b"\x32" + _varint(len(body))
     total = len(head) + len(body) + NUMBER_BYTES
     if total > RECORD_BYTES_MAX:
         raise InvalidArgument(

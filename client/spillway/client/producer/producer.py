@@ -51,6 +51,7 @@ from spillway.client.net.retry import Backoff, Verdict, verdict_of
 from spillway.client.net.streams import Request, RequestStream, check_answer
 from spillway.client.net.topology import Router, Topology
 from spillway.client.producer.sequencing import Entry, Refusal, Track
+from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.ids import SUFFIX_BYTES, unique_id
 from spillway.contract.item_errors import behind
 from spillway.contract.limits import (
@@ -334,7 +335,9 @@ class Producer:
         self._loop = asyncio.get_running_loop()
         self._tracks: dict[int, _Track] = {}
         self._streams: dict[str, _Stream] = {}
-        self._queue_names: dict[tuple[str, str, str], tuple[_Track, frames.QueueName]] = {}
+        # The shard and the encoded name of recent queues. The garbage collector ignores plain
+        # tuples of such values, so a producer for many keys does not slow it down.
+        self._queue_names: dict[tuple[str, str, str], tuple[int, bytes]] = {}
 
         self._room = in_flight_bytes_max  # the free bytes of the buffer
         self._room_max = in_flight_bytes_max
@@ -686,19 +689,19 @@ class Producer:
             known = self._queue_names.get((destination, tenant, key))
         except TypeError:  # not a name, but something unhashable
             known = None
-        track, name = known or self._cache_queue_name(destination, tenant, key)
-        return track, frames.record(name, payload, headers, id, options, self.payload_bytes_max)
+        shard, name = known or self._cache_queue_name(destination, tenant, key)
+        body = frames.record(name, payload, headers, id, options, self.payload_bytes_max)
+        return self._tracks[shard], body
 
-    def _cache_queue_name(
-        self, destination: str, tenant: str, key: str
-    ) -> tuple[_Track, frames.QueueName]:
-        name = frames.queue_name(destination, tenant, key, self._router.watch.current.shard_count)
-        track = self._tracks.get(name.shard)
-        if track is None:
-            track = self._tracks[name.shard] = _Track(name.shard, self.producer_id, self._fresh_id)
+    def _cache_queue_name(self, destination: str, tenant: str, key: str) -> tuple[int, bytes]:
+        name = frames.queue_name(destination, tenant, key)
+        shard_count = self._router.watch.current.shard_count
+        shard = shard_of(queue_key(destination, tenant, key), shard_count)
+        if shard not in self._tracks:
+            self._tracks[shard] = _Track(shard, self.producer_id, self._fresh_id)
         if len(self._queue_names) >= NAMES_MAX:
             self._queue_names.clear()
-        found = self._queue_names[destination, tenant, key] = (track, name)
+        found = self._queue_names[destination, tenant, key] = (shard, name)
         return found
 
     def _accept(
