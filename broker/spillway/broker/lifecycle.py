@@ -39,11 +39,7 @@ from spillway.contract.processes import ONLY, Process, address_of, process_id
 from spillway.primitives.cancelling import cancel_all
 from spillway.primitives.waiting import wait_until
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
-
-try:
-    from uvloop import run as run_loop
-except ImportError:
-    from asyncio import run as run_loop
+from spillway.system.loops import event_loop
 
 log = logging.getLogger(__name__)
 
@@ -163,7 +159,7 @@ def _exit_code(main: Callable[[], Coroutine[Any, Any, int]]) -> int:
         return await main()
 
     try:
-        return run_loop(run())
+        return asyncio.run(run(), loop_factory=event_loop)
     except (ConfigError, DataDirError, StoreRefused, StorageFailed) as error:
         return _refused(error)
 

@@ -81,6 +81,7 @@ def run_until_done(work: Work) -> NoReturn:
     import asyncio
 
     from spillway.client.errors import SpillwayError
+    from spillway.system.loops import event_loop
 
     async def stoppable() -> int:
         task = asyncio.current_task()
@@ -89,12 +90,7 @@ def run_until_done(work: Work) -> NoReturn:
             return await work() or 0
 
     try:
-        try:
-            import uvloop  # faster, but not available everywhere
-        except ImportError:
-            code = asyncio.run(stoppable())
-        else:
-            code = uvloop.run(stoppable())
+        code = asyncio.run(stoppable(), loop_factory=event_loop)
     except UnicodeEncodeError as error:  # a command-line argument is not valid text
         remark(f"spillway: {error.object!r} is not text that UTF-8 can encode")
         code = EXIT_USAGE

@@ -17,8 +17,8 @@ from spillway.client.errors import SpillwayError
 from spillway.client.programs.contexts import ContextError
 from spillway.client.programs.exit_codes import EXIT_USAGE, exit_code_of
 from spillway.client.programs.monitoring import configure_logs
-from spillway.client.programs.servers import event_loop
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
+from spillway.system.loops import event_loop
 
 
 class Failed(Exception):

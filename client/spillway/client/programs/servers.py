@@ -1,11 +1,10 @@
 """Serves the liveness and readiness probes of long-running programs such as `spillway dispatch`.
 
-It also starts their other small HTTP servers, such as that for metrics, and makes their event loop.
+It also starts their other small HTTP servers, such as that for metrics.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import AsyncExitStack
@@ -71,14 +70,3 @@ async def serve_probes(
 def cannot_listen(option: str, error: OSError) -> InvalidArgument:
     """Returns the error for an option whose address cannot be used."""
     return InvalidArgument(option, f"cannot listen on this address: {error.strerror or error}")
-
-
-def event_loop() -> asyncio.AbstractEventLoop:
-    """Makes an event loop: uvloop's if that is installed, because it halves the cost of leases over
-    gRPC."""
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    loop: asyncio.AbstractEventLoop = uvloop.new_event_loop()
-    return loop

@@ -17,12 +17,13 @@ from spillway.client.consumer.consumer import LEASE_TOTAL_SECONDS, Consumer
 from spillway.client.errors import InvalidArgument, SpillwayError, check_seconds, texts, wrong_type
 from spillway.client.handlers import is_async
 from spillway.client.net import greenlets
-from spillway.client.programs.servers import event_loop, serve_probes
+from spillway.client.programs.servers import serve_probes
 from spillway.client.sync.shared_loop import SharedLoop
 from spillway.client.worker.set_up import DaemonThreads, restore_signals_in_children
 from spillway.client.worker.tasks import run_in_tasks
 from spillway.client.worker.threads import UNWIND_SECONDS, Threads
 from spillway.system.grpc_wakeups import drain_grpc_wakeups
+from spillway.system.loops import event_loop
 
 log = logging.getLogger("spillway.worker")
 
