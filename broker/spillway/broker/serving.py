@@ -342,6 +342,7 @@ def admin_service(node: Node, peer: bool = False) -> AdminService:
         SendTestEventHandler(
             meta_leader,
             Sender(intake_of(node), node.context.config.shards),
+            node.settings,
             tenants.GetTenant,
             now_ms,
         ),

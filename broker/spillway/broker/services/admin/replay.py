@@ -57,8 +57,8 @@ from spillway.broker.services.rpc.shard_leaders import LONG_CALL_SECONDS, ShardL
 from spillway.broker.services.rpc.status import tolerating
 from spillway.broker.services.rpc.subjects import requested_subject, subject_of_request
 from spillway.broker.services.rpc.unhurried import UNHURRIED
+from spillway.broker.services.traffic.consent import tool_for
 from spillway.broker.services.traffic.record_checks import DIGEST_BYTES
-from spillway.broker.services.traffic.rules import as_tool, consent_owners
 from spillway.contract import opt_outs
 from spillway.contract.endpoints import endpoint_suffix, owner_of
 from spillway.contract.filters import passes
@@ -378,13 +378,8 @@ class ReplayHandler:
         destination = self._meta_leader.meta.get(request.destination)
         if destination is None:
             raise Unavailable("the destination cannot be read now; retry")
-        owners = consent_owners(destination, request.tenant + _suffix(request).decode())
-        subjects = [encode_subject(request.destination, owner) for owner in owners]
-        found = await settings_of(self._settings, set(subjects))
-        for subject in subjects:
-            if categories := found[subject].consent_categories:
-                return as_tool(destination)._replace(categories=categories)
-        return as_tool(destination)
+        endpoint = request.tenant + _suffix(request).decode()
+        return await tool_for(self._settings, destination, endpoint)
 
     async def _check_pile(self, number: int, subject: Subject) -> None:
         """Raises TooMuch if a tenant's pile, which is its backlog and dead letters in one shard,

@@ -11,15 +11,15 @@ from typing import Any
 
 from spillway.broker.core.access import ADMIN, PRODUCE
 from spillway.broker.core.directory import Destination
-from spillway.broker.core.tenant_settings import CONSENT
 from spillway.broker.errors import PermissionDenied, RequestError
+from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.auth.access import restricted
 from spillway.broker.services.auth.audit import note
 from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.status import error_of_item
-from spillway.broker.services.traffic.rules import as_tool, consent_owners
+from spillway.broker.services.traffic.consent import tool_for
 from spillway.broker.services.traffic.send import ParsedSend, Sender
 from spillway.contract import opt_outs
 from spillway.contract.endpoints import owner_of
@@ -40,11 +40,13 @@ class SendTestEventHandler:
         self,
         meta_leader: MetaLeader,
         sender: Sender,
+        settings: TenantCache,
         get_tenant: Callable[[GetTenantRequest, Any], Awaitable[GetTenantResponse]],
         now_ms: Callable[[], int],
     ) -> None:
         self._meta_leader = meta_leader
         self._sender = sender
+        self._settings = settings
         self._get_tenant = get_tenant
         self._now_ms = now_ms
 
@@ -105,7 +107,7 @@ class SendTestEventHandler:
             # fault.
             if (
                 preferences := opt_outs.read(request.text.encode())
-            ) is not None and preferences.refuses(await self._tool(known, tenant, context)):
+            ) is not None and preferences.refuses(await tool_for(self._settings, known, tenant)):
                 raise RequestError(
                     "text",
                     f"opts out of {destination!r} through its integrations or context.consent; "
@@ -129,15 +131,3 @@ class SendTestEventHandler:
             raise RequestError(
                 "tenant", "is an additional endpoint that does not exist; give it a URL first"
             )
-
-    async def _tool(self, known: Destination, tenant: str, context: Any) -> opt_outs.Tool:
-        """Returns a destination in Segment's terms, with the consent categories that apply to a
-        tenant."""
-        for name in consent_owners(known, tenant) if known.traits & CONSENT else ():
-            if categories := (
-                await self._get_tenant(
-                    GetTenantRequest(destination=known.name, tenant=name), context
-                )
-            ).tenant.consent_categories:
-                return as_tool(known)._replace(categories=tuple(categories))
-        return as_tool(known)

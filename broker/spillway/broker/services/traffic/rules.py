@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from spillway.broker.core.directory import Destination
 from spillway.broker.core.outbox import CopyTo
 from spillway.broker.core.policy import UNBOUNDED, Policy
 from spillway.broker.core.queue_names import (
@@ -20,10 +19,8 @@ from spillway.broker.core.queue_names import (
     decode_target,
     destination_of_target,
     encode_destination,
-    encode_subject,
 )
 from spillway.broker.core.tenant_settings import CONSENT, STORAGE_QUOTAS
-from spillway.broker.runtime.hub.warehouses import warehouse_of
 from spillway.broker.runtime.limits.disk_share import DiskShare
 from spillway.broker.runtime.process.context import Context
 from spillway.broker.runtime.process.meta_group import MetaRuntime
@@ -32,8 +29,8 @@ from spillway.broker.runtime.route_table import (
     dedup_ms_of,
     filtered_sources,
 )
-from spillway.contract.endpoints import owner_of
-from spillway.contract.opt_outs import WAREHOUSE_QUERY, Tool, tool_of
+from spillway.broker.services.traffic.consent import as_tool, consent_subjects
+from spillway.contract.opt_outs import Tool, tool_of
 
 
 class RecordRule:
@@ -169,9 +166,7 @@ class RecordRules:
         name, suffix = decode_target(target)
         if (destination := self._meta.get(name)) is None or not destination.traits & CONSENT:
             return []
-        return [
-            encode_subject(name, owner) for owner in consent_owners(destination, tenant + suffix)
-        ]
+        return consent_subjects(destination, tenant + suffix)
 
     def of_route_ids(self) -> list[tuple[CopyTo, Policy]]:
         """Returns one more target to charge for a routed record with a dedup id.
@@ -205,28 +200,6 @@ class RecordRules:
             and name not in self._disk_share.sizes
             and not self._meta.tenancy(name).traits & STORAGE_QUOTAS
         )
-
-
-def as_tool(destination: Destination) -> Tool:
-    """Returns the names and consent categories by which an event can opt out of a destination.
-    Segment calls that a tool."""
-    policy, http = destination.policy, destination.http
-    return tool_of(
-        destination.name,
-        policy.segment_names,
-        policy.consent_categories,
-        policy.segment_all,
-        http is not None,
-        bool(warehouse_of(destination))
-        or (http is not None and WAREHOUSE_QUERY.encode() in http.delivery),
-    )
-
-
-def consent_owners(destination: Destination, tenant: str) -> list[str]:
-    """Returns a tenant and, if it is an additional endpoint, the owner whose consent categories it
-    inherits."""
-    owner = owner_of(destination.policy, tenant)
-    return [tenant] if owner == tenant else [tenant, owner]
 
 
 def _is_plain(policy: Policy) -> bool:

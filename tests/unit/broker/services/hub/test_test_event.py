@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 
 import pytest
 from spillway.broker.runtime.jobs.erasure import driver
@@ -109,6 +110,19 @@ async def test_an_imitation_does_not_pass_a_choice_of_events(leader):
 async def test_one_that_opts_out_is_refused_as_no_attempt_would_follow(leader):
     with pytest.raises(Refused, match="text: opts out of 'd'"):
         await send(leader, text='{"type": "track", "integrations": {"d": false}}')
+
+
+async def test_it_needs_consent_to_the_tenants_own_categories(leader):
+    await leader.change(policy={"consent_categories": ["Ads"]})
+    await leader.set_tenant(consent_categories=["Analytics"])
+
+    def granting(category):
+        consent = {"categoryPreferences": {category: True}}
+        return json.dumps({"type": "track", "context": {"consent": consent}})
+
+    await send(leader, text=granting("Analytics"))
+    with pytest.raises(Refused, match="text: opts out of 'd'"):
+        await send(leader, text=granting("Ads"))
 
 
 async def test_limits_and_suppressions_apply(leader, monkeypatch):
