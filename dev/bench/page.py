@@ -444,7 +444,7 @@ def _headlines(results: Results) -> str:
                 "about {} busy cores, or {} with headroom".format(
                     *_terabyte_cores(results, PROGRAMS)
                 )
-                + ", which may be off by a factor of two "
+                + ", which may be off by a factor of three "
                 + "([extrapolated](dev/docs/large-clusters.md#cores-for-a-terabyte-a-day))",
             ],
             [
