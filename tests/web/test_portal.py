@@ -171,8 +171,9 @@ def test_a_customer_sees_its_own_in_its_words_and_in_the_companys_colours(page, 
     shows(page, "No record of this event")
     assert all(one.ok for one in answers)
     foreign = f"globex|warehouse|unpaid|key-of-acme|orValue|{server.tools}/(?:crm|analytics)"
-    # The name of the destination that must stay hidden is also a field of the API, and a noun.
-    bodies = re.sub('"warehouse":""|to a warehouse', "", "".join(one.text() for one in answers))
+    # The name of the destination that must stay hidden is also in fields of the API, and a noun.
+    unset = '"warehouse":""|"warehouse_progress":"WAREHOUSE_PROGRESS_UNSPECIFIED"'
+    bodies = re.sub(f"{unset}|to a warehouse", "", "".join(one.text() for one in answers))
     assert not re.findall(foreign, bodies)
     server.call("ResumeDelivery", destination="hooks", tenant="acme")
 
