@@ -220,7 +220,7 @@ def test_the_client_takes_whatever_kafka_has() -> None:
         made = rules(chance.choice(sources), chance.choice(sources)).convert(record)
         options = frames.record_options(None, None, None, made.dedup_id)
         frames.record(
-            frames.queue_name(made.destination, made.tenant, made.key),
+            frames.queue_name(made.destination, made.tenant, made.key, 1)[1],
             made.payload,
             made.headers,
             made.id,

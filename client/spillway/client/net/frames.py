@@ -21,6 +21,7 @@ from collections.abc import Mapping
 from datetime import datetime
 
 from spillway.client.errors import InvalidArgument, check_seconds, wrong_type
+from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.limits import (
     DELAY_MS_MAX,
     FRAME_BYTES_MAX,
@@ -61,9 +62,9 @@ def _varint(value: int) -> bytes:
     return _VARINTS[value] if value < _VARINTS_CACHED else varint(value)
 
 
-def queue_name(destination: str, tenant: str, key: str) -> bytes:
-    """Encodes destination = 1, tenant = 2 and key = 3 of a ProduceRecord. Raises InvalidArgument
-    naming the field."""
+def queue_name(destination: str, tenant: str, key: str, shard_count: int) -> tuple[int, bytes]:
+    """Returns a queue's shard, and its name as the fields destination = 1, tenant = 2 and key = 3
+    of a ProduceRecord. Raises InvalidArgument naming the field."""
     if not isinstance(destination, str):
         raise wrong_type("destination", destination, "str")
     if not destination:
@@ -77,11 +78,12 @@ def queue_name(destination: str, tenant: str, key: str) -> bytes:
     if type(tenant) is type(key) is str:
         joined = destination + tenant + key
         if len(joined) < _ONE_BYTE_LENGTHS and joined.isascii() and joined.isprintable():
-            return (
+            encoded = (
                 f"\x0a{chr(len(destination))}{destination}"
                 f"{tenant and f'\x12{chr(len(tenant))}{tenant}'}"
                 f"{key and f'\x1a{chr(len(key))}{key}'}"
             ).encode()
+            return shard_of(queue_key(destination, tenant, key), shard_count), encoded
 
     fields = []
     for tag, field, text in (
@@ -92,7 +94,7 @@ def queue_name(destination: str, tenant: str, key: str) -> bytes:
         name = name_bytes(field, text)
         if name:
             fields.append(tag + _VARINTS[len(name)] + name)
-    return b"".join(fields)
+    return shard_of(queue_key(destination, tenant, key), shard_count), b"".join(fields)
 
 
 def name_bytes(field: str, text: str) -> bytes:
@@ -143,6 +145,7 @@ def record(
     size = len(payload)
     if size > payload_bytes_max:
         raise InvalidArgument("payload", f"it has {size} bytes; the limit is {payload_bytes_max}")
+
     # The tags: 0x12 begins a record, 0x32 its message, and 0x1A the message's payload.
     if not headers and not id:
         # This is the common case. It skips the check of RECORD_BYTES_MAX, which is about twice the
@@ -150,6 +153,7 @@ def record(
         length = _varint(size)
         head = b"%b%b\x32%b\x1a%b" % (name, options, _varint(1 + len(length) + size), length)
         return b"".join((b"\x12", _varint(len(head) + size + NUMBER_BYTES), head, payload))
+
     body = _message(payload, headers, id)
     head = name + options + b"\x32" + _varint(len(body))
     total = len(head) + len(body) + NUMBER_BYTES

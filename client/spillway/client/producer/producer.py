@@ -51,7 +51,6 @@ from spillway.client.net.retry import Backoff, Verdict, verdict_of
 from spillway.client.net.streams import Request, RequestStream, check_answer
 from spillway.client.net.topology import Router, Topology
 from spillway.client.producer.sequencing import Entry, Refusal, Track
-from spillway.contract.hashing import queue_key, shard_of
 from spillway.contract.ids import SUFFIX_BYTES, unique_id
 from spillway.contract.item_errors import behind
 from spillway.contract.limits import (
@@ -694,9 +693,8 @@ class Producer:
         return self._tracks[shard], body
 
     def _cache_queue_name(self, destination: str, tenant: str, key: str) -> tuple[int, bytes]:
-        name = frames.queue_name(destination, tenant, key)
         shard_count = self._router.watch.current.shard_count
-        shard = shard_of(queue_key(destination, tenant, key), shard_count)
+        shard, name = frames.queue_name(destination, tenant, key, shard_count)
         if shard not in self._tracks:
             self._tracks[shard] = _Track(shard, self.producer_id, self._fresh_id)
         if len(self._queue_names) >= NAMES_MAX:

@@ -55,7 +55,7 @@ def validated(record: Record, payload_bytes_max: int) -> Record:
     recorded. Raises InvalidArgument if a producer would refuse the record."""
     destination, payload, tenant, key, headers, id, delay, deliver_at, ttl, dedup_id = record
     options = frames.record_options(delay, deliver_at, ttl, dedup_id)
-    name = frames.queue_name(destination, tenant, key)
+    _, name = frames.queue_name(destination, tenant, key, shard_count=1)
     frames.record(name, payload, headers, id, options, payload_bytes_max)
     if not isinstance(record, Record):  # A producer also takes a tuple with all fields.
         record = Record(*record)

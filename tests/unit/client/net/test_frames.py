@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from spillway.client.errors import InvalidArgument
 from spillway.client.net import frames
+from spillway.contract.hashing import queue_key, shard_of
 from spillway.primitives.varint import varint
 from spillway.v1 import queue_service_pb2 as q
 
@@ -44,7 +45,7 @@ def test_a_record_parses_as_what_it_was(
     producer: str,
 ) -> None:
     """Every field survives, and nothing else appears."""
-    name = frames.queue_name(destination, tenant, key)
+    shard, name = frames.queue_name(destination, tenant, key, 16)
     if delay is not None:
         at = None
     body = frames.record(
@@ -77,6 +78,7 @@ def test_a_record_parses_as_what_it_was(
     if ttl is not None:
         assert abs(record.ttl.seconds + record.ttl.nanos / 1e9 - ttl) < 1e-3
     assert record.dedup_id == dedup_id
+    assert shard == shard_of(queue_key(destination, tenant, key), 16)
     rebuilt = q.ProduceRequest.FromString(request.SerializeToString())
     assert rebuilt == request
     # The broker looks at the first byte of a message to see whether there is more than a payload.
