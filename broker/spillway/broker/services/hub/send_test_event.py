@@ -11,6 +11,7 @@ from typing import Any
 
 from spillway.broker.core.access import ADMIN, PRODUCE
 from spillway.broker.core.directory import Destination
+from spillway.broker.core.tenant_settings import CONSENT
 from spillway.broker.errors import PermissionDenied, RequestError
 from spillway.broker.runtime.peers.tenant_cache import TenantCache
 from spillway.broker.services.auth.access import restricted
@@ -19,7 +20,7 @@ from spillway.broker.services.rpc.fields import check_name
 from spillway.broker.services.rpc.meta_leader import MetaLeader
 from spillway.broker.services.rpc.principal import current
 from spillway.broker.services.rpc.status import error_of_item
-from spillway.broker.services.traffic.consent import tool_for
+from spillway.broker.services.traffic.consent import as_tool, tool_for
 from spillway.broker.services.traffic.send import ParsedSend, Sender
 from spillway.contract import opt_outs
 from spillway.contract.endpoints import owner_of
@@ -107,13 +108,14 @@ class SendTestEventHandler:
             # fault.
             if (
                 preferences := opt_outs.read(request.text.encode())
-            ) is not None and preferences.refuses(await tool_for(self._settings, known, tenant)):
+            ) is not None and preferences.refuses(await self._tool(known, tenant)):
                 raise RequestError(
                     "text",
                     f"opts out of {destination!r} through its integrations or context.consent; "
                     "remove those fields",
                 )
             return
+
         # From here on, the caller may not produce. A receiver that tenants share would take the
         # caller's own text for an event from the operator.
         if request.text:
@@ -131,3 +133,10 @@ class SendTestEventHandler:
             raise RequestError(
                 "tenant", "is an additional endpoint that does not exist; give it a URL first"
             )
+
+    async def _tool(self, known: Destination, tenant: str) -> opt_outs.Tool:
+        """Returns the names and consent categories by which an event can opt out. Reads the
+        tenant's settings only if some tenant of the destination has categories of its own."""
+        if known.traits & CONSENT:
+            return await tool_for(self._settings, known, tenant)
+        return as_tool(known)
