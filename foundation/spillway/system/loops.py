@@ -1,4 +1,4 @@
-"""Chooses the event loop of every program."""
+"""Chooses the event loop for nodes, commands and the other programs."""
 
 from __future__ import annotations
 
